@@ -19,7 +19,10 @@ from kvbus.runtime.memory import process_reclaimer
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
 
 _WATCH_SECONDS = 0.1
+_IDLE_WATCH_SECONDS, _IDLE_AFTER_SECONDS = 1.0, 2.0
 _TURN_SECONDS = 0.01
+_TIMER_SECONDS = 0.001
+"""uvloop counts whole milliseconds: a timer that fires early would cost steps in which nothing is due."""
 
 Trace = Callable[[str, dict[str, object]], None]
 
@@ -58,6 +61,8 @@ class Driver:
         self.lag_seconds = 0.0
         self._reclaimer = process_reclaimer()
         self._turns = 0
+        # Whether clients, the disk or links had work since the last look, and from when on looks are rare if not.
+        self._had_work, self._idle_at, self._is_idle = True, 0.0, False
 
     def start(self) -> None:
         """Begin to serve."""
@@ -149,6 +154,8 @@ class Driver:
 
     def _perform(self, out: Effects) -> None:
         transport = self._transport
+        if not self._had_work and (out.replies or out.commit or out.is_renewed or out.fault_requests):
+            self._note_work()
         for name, every in out.new_jobs.items():
             self.on_new_job(name, every)
         if out.is_renewed:
@@ -175,7 +182,8 @@ class Driver:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = at
-            self._timer = self._loop.call_later(max(0.0, at - monotonic()), self._fire)
+            seconds = at - monotonic()
+            self._timer = self._loop.call_later(seconds + _TIMER_SECONDS if seconds > 0 else 0.0, self._fire)
 
     def _fire(self) -> None:
         self._timer = None
@@ -194,19 +202,33 @@ class Driver:
         """Follow links and handshakes, whose changes become a tick at once."""
         if self._stopped:
             return
+        self._note_work()
         if self._transport.watch(monotonic()):
             self._turn()
 
+    def _note_work(self) -> None:
+        self._had_work = True
+        if self._is_idle and self._watcher is not None:
+            self._is_idle = False
+            self._watcher.cancel()
+            self._plan_look(monotonic())
+
     def _tend(self) -> None:
-        """Look at the rare sockets ten times a second as well: a send may have swallowed their edge."""
+        """Look at all sockets, ten times a second unless the node is idle: a send may have swallowed their edge."""
         if self._stopped:
             return
-        now = monotonic()
+        now, self._is_idle = monotonic(), False
         self._sync_when_due()
-        self._watch()
+        self._transport.watch(now)
         self._turn()
         self._reclaimer.look(now, self._turns)
-        planned = next_period(now, _WATCH_SECONDS)
+        if self._had_work or not self._transport.is_settled():
+            self._had_work, self._idle_at = False, now + _IDLE_AFTER_SECONDS
+        self._is_idle = now >= self._idle_at
+        self._plan_look(now)
+
+    def _plan_look(self, now: float) -> None:
+        planned = next_period(now, _IDLE_WATCH_SECONDS if self._is_idle else _WATCH_SECONDS)
         self._watcher = self._loop.call_later(planned - monotonic(), self._tended, planned)
 
     def _sync_when_due(self) -> None:

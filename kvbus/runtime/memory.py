@@ -14,7 +14,8 @@ from math import inf
 from pathlib import Path
 
 _STATM = Path("/proc/self/statm")
-_LOOK_SECONDS = 1.0
+_LOOK_SECONDS = 0.95
+"""A little less than the second between two looks of an idle node."""
 _EAGER_SECONDS = 30.0
 _PATIENT_SECONDS = 60.0
 _BUSY_TURNS = 100

@@ -16,9 +16,6 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler  # type: ignore[impo
 from apscheduler.triggers.base import BaseTrigger  # type: ignore[import-untyped]
 
 from kvbus.core.jobs import Job
-from kvbus.core.periods import next_period
-
-_LOOK_SECONDS = 0.1
 
 
 class SteadyTime(tzinfo):
@@ -86,8 +83,8 @@ class Scheduler:
         self._scheduler.add_listener(self._due, EVENT_JOB_SUBMITTED)
         self._every: dict[str, timedelta] = {}
         now = clock()
-        # Counted from one moment, at which the node wakes up in any case, they cost no wake-ups of their own.
-        self._begun = self._time.now() + timedelta(seconds=next_period(now, _LOOK_SECONDS) - now)
+        # Counted from a whole second, at which the node wakes up in any case, they cost no wake-ups of their own.
+        self._begun = self._time.now() - timedelta(seconds=now % 1)
         for job in jobs:
             self.add(job)
 

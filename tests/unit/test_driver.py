@@ -38,6 +38,9 @@ class EndlessTransport:
     def watch(self, now: float) -> bool:
         return False
 
+    def is_settled(self) -> bool:
+        return True
+
     def hot_descriptors(self) -> list[int]:
         return [self._descriptor]
 

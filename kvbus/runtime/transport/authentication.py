@@ -32,7 +32,8 @@ _REASONS = {
 _OTHER = "protocol"
 _UNKNOWN = "unknown key"
 _LOGGED_A_SECOND = 10
-_LOOK_SECONDS = 1.0
+_LOOK_SECONDS = 0.95
+"""A little less than the second between two looks of an idle node."""
 _A_NODE = Grant("a node", "admin")
 _WITHDRAWN = Withdrawn()
 

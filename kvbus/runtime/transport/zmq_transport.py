@@ -36,6 +36,8 @@ _WAITING_REPLIES = 16_384
 _LAST_REPLIES_MS = 300
 # A request that is a little too large is told so; a larger one is not even read, and ZeroMQ ends its connection.
 _TOLD_TOO_LARGE_BYTES = 1 << 20
+# No request waits for these connections, and each ping wakes two processes up.
+_GOSSIP = SocketSettings(message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000)
 _NO_FAULTS = (
     "this node does not break its links on purpose; start it with [faults] enabled = true in its configuration "
     "(kvbus cluster up writes that)"
@@ -89,7 +91,7 @@ class ZmqTransport:
         peers = SocketSettings(message_bytes=MAX_FRAME_BYTES)
         self._client_socket = open_socket(self._context, zmq.ROUTER, clients)
         self._peer_socket = open_socket(self._context, zmq.ROUTER, peers)
-        publisher = open_socket(self._context, zmq.PUB, peers)
+        publisher = open_socket(self._context, zmq.PUB, _GOSSIP)
         try:
             self._authenticator = None if keys is None else Authenticator(self._context, keys, log)
             if self._authenticator is not None:
@@ -110,7 +112,6 @@ class ZmqTransport:
         self._faults = LinkFaults(names[me], names, Random()) if faults_enabled else None
         peer_port = PeerPort if self._faults is None else partial(FaultyPeerPort, self._faults)
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
-        self._peer_settings = peers
         show_key = no_key if self._authenticator is None else self._authenticator.keys.show
         self._dialer = partial(Dialer, HostNames(resolve), log, show_key=show_key)
         self._clients = ClientPort(self._client_socket, intake, reply_bytes, metrics, self._authenticator)
@@ -162,7 +163,7 @@ class ZmqTransport:
         if addresses is not None:
             self._addresses[peer] = addresses
             self._peers.open(peer, member.peer)
-            socket = open_socket(self._context, zmq.SUB, self._peer_settings)
+            socket = open_socket(self._context, zmq.SUB, _GOSSIP)
             self._gossip.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
 
     def receive(self, tick: Tick) -> None:
@@ -227,6 +228,14 @@ class ZmqTransport:
             self._authenticator.watch(now)
         self._gossip.watch(now)
         return self._peers.watch(now)
+
+    def is_settled(self) -> bool:
+        """Say whether all links are up and none is broken on purpose: only a descriptor brings news then."""
+        return (
+            (self._faults is None or not self._faults.is_active)
+            and all(link.up for link in self._peers.sockets.values())
+            and all(link.connected for link in self._gossip.subscriptions.values())
+        )
 
     def gossip(self) -> list[bytes]:
         """Return what was published to this node since the last call."""
