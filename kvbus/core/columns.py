@@ -8,14 +8,16 @@ Source: FORMATS.md, "Columns".
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from functools import lru_cache
 from struct import Struct, iter_unpack, pack, unpack_from
+from struct import error as struct_error
 from typing import cast
 
 ABSENT = 0xFFFFFFFF
-_COUNT_BYTES = 4
+_COUNT = Struct("<I")
+_COUNT_BYTES = _COUNT.size
+_FEW = 16
 # One item is the usual case where nothing is packed.
-_ONE = b"\1\0\0\0"
 _ONE_HEAD = Struct("<II")
 _ABSENT_LENGTH = pack("<I", ABSENT)
 
@@ -41,7 +43,7 @@ def pack_full_column(items: Sequence[bytes]) -> bytes:
     count = len(items)
     if count == 1:
         return _ONE_HEAD.pack(1, len(items[0])) + items[0]
-    return pack(f"<{count + 1}I", count, *map(len, items)) + b"".join(items)
+    return _numbers(count + 1).pack(count, *map(len, items)) + b"".join(items)
 
 
 def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int]:
@@ -50,17 +52,11 @@ def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int
     Raises:
         ColumnError: the column does not fit into ``data``.
     """
-    if data[offset : offset + _COUNT_BYTES] == _ONE and len(data) >= (start := offset + 2 * _COUNT_BYTES):
-        length = int.from_bytes(data[offset + _COUNT_BYTES : start], "little")
-        if length == ABSENT:
-            return [None], start
-        if start + length <= len(data):
-            return [data[start : start + length]], start + length
     lengths, start = _unpack_lengths(data, offset)
     if absent := lengths.count(ABSENT):
         return ([None] * absent, start) if absent == len(lengths) else _unpack_sparse(data, lengths, start)
     items, end = _unpack_present(data, lengths, start)
-    return cast("list[bytes | None]", items), end
+    return [*items], end
 
 
 def unpack_full_column(data: bytes, offset: int = 0) -> tuple[list[bytes], int]:
@@ -69,10 +65,6 @@ def unpack_full_column(data: bytes, offset: int = 0) -> tuple[list[bytes], int]:
     Raises:
         ColumnError: the column does not fit into ``data``, or an item is absent.
     """
-    if data[offset : offset + _COUNT_BYTES] == _ONE and len(data) >= (start := offset + 2 * _COUNT_BYTES):
-        end = start + int.from_bytes(data[offset + _COUNT_BYTES : start], "little")
-        if end <= len(data):
-            return [data[start:end]], end
     lengths, start = _unpack_lengths(data, offset)
     if ABSENT in lengths:
         raise ColumnError(f"column at {offset} has an absent item")
@@ -92,30 +84,31 @@ def count_items(data: bytes, offset: int = 0) -> int:
 
 
 def _unpack_lengths(data: bytes, offset: int) -> tuple[tuple[int, ...], int]:
-    count = count_items(data, offset)
-    start = offset + _COUNT_BYTES + 4 * count
-    if start > len(data):
-        raise ColumnError(f"column of {count} items at {offset} is cut short")
-    return unpack_from(f"<{count}I", data, offset + _COUNT_BYTES), start
+    try:
+        (count,) = _COUNT.unpack_from(data, offset)
+        start = offset + _COUNT_BYTES
+        return _numbers(count).unpack_from(data, start), start + 4 * count
+    except struct_error as error:
+        raise ColumnError(f"column at {offset} is cut short") from error
 
 
 def _unpack_present(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[list[bytes], int]:
-    count = len(lengths)
-    if count and lengths.count(lengths[0]) == count:
-        return _unpack_uniform(data, lengths[0], count, start)
-    bounds = list(accumulate(lengths, initial=start))
-    if bounds[-1] > len(data):
-        raise ColumnError(f"column of {count} items at {start} is cut short")
-    return [data[begin:end] for begin, end in pairwise(bounds)], bounds[-1]
-
-
-def _unpack_uniform(data: bytes, length: int, count: int, start: int) -> tuple[list[bytes], int]:
-    end = start + length * count
+    count, end = len(lengths), start + sum(lengths)
     if end > len(data):
         raise ColumnError(f"column of {count} items at {start} is cut short")
-    if not length:
-        return [b""] * count, end
-    return [item for (item,) in iter_unpack(f"{length}s", data[start:end])], end
+    if count > _FEW and lengths[0] and lengths.count(lengths[0]) == count:
+        return [item for (item,) in iter_unpack(f"{lengths[0]}s", data[start:end])], end
+    items: list[bytes] = []
+    for length in lengths:
+        begin, start = start, start + length
+        items.append(data[begin:start])
+    return items, end
+
+
+@lru_cache(maxsize=2048)
+def _numbers(count: int) -> Struct:
+    """Return the layout of so many u32; the module's own cache forgets all when it has a hundred."""
+    return Struct(f"<{count}I")
 
 
 def _unpack_sparse(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[list[bytes | None], int]:

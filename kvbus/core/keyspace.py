@@ -20,7 +20,7 @@ BEHIND_ALL = AFTER_ALL
 
 def partition_of_key(engine_key: bytes) -> int:
     """Return the partition in an engine key's head."""
-    return int.from_bytes(engine_key[4:ENGINE_HEAD_BYTES], "big")
+    return engine_key[4] << 8 | engine_key[5]
 
 
 def space_of(name: str) -> int:

@@ -212,12 +212,15 @@ class RequestColumns:
     def select(self, chosen: Sequence[int]) -> RequestColumns:
         """Return the operations at the indices ``chosen`` as columns of their own."""
         part = RequestColumns(self.kind, self.keyspace, self.options)
-        part.calls = [self.calls[i] for i in chosen]
-        part.slots = [self.slots[i] for i in chosen]
-        part.keys = [self.keys[i] for i in chosen]
-        if self.values:
-            part.values = [self.values[i] for i in chosen]
-            part.contexts = [self.contexts[i] for i in chosen]
+        calls, slots, keys, values, contexts = self.calls, self.slots, self.keys, self.values, self.contexts
+        for i in chosen:
+            part.calls.append(calls[i])
+            part.slots.append(slots[i])
+            part.keys.append(keys[i])
+        if values:
+            for i in chosen:
+                part.values.append(values[i])
+                part.contexts.append(contexts[i])
         return part
 
 

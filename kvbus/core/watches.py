@@ -132,6 +132,8 @@ class Watches:
 
     def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
         """Answer those for whom there is something, or who have waited for long."""
+        if not self._waiting and self._forget_at == inf:
+            return
         if tick.is_renewed:
             self._waiting = [watch for watch in self._waiting if not self._has_moved(watch, out)]
         if self._waiting and tick.now >= self._look_at:

@@ -16,14 +16,15 @@ from typing import cast
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
-__all__ = ["MAX_DEPTH", "CborError", "decode_map", "dumps", "with_lists_of_one"]
+__all__ = ["ARRAY", "BYTES", "MAX_DEPTH", "NUMBER", "CborError", "decode_map", "dumps", "head", "with_lists_of_one"]
 
 MAX_DEPTH = 16
 
 # cbor2 decodes these tags itself and never shows them to tag_hook, so each needs a decoder that refuses it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 _TYPED_ARRAY_TAG = 64
-_BYTES, _ARRAY = 0x40, 0x80
+NUMBER, BYTES, ARRAY = 0x00, 0x40, 0x80
+"""Major types, as the upper three bits of a head."""
 
 
 class CborError(ValueError):
@@ -109,19 +110,22 @@ def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[
     except ValueError:
         return dumps({**fields, name: lists})
     rest, column = dumps(fields), chain.from_iterable(zip(map(_head_in_list, map(len, strings)), strings, strict=True))
-    return b"".join([bytes((rest[0] + 1,)), rest[1:], dumps(name), _head(_ARRAY, len(lists)), *column])
+    return b"".join([bytes((rest[0] + 1,)), rest[1:], dumps(name), head(ARRAY, len(lists)), *column])
 
 
 @lru_cache(maxsize=4096)
 def _head_in_list(size: int) -> bytes:
-    return _head(_ARRAY, 1) + _head(_BYTES, size)
+    return head(ARRAY, 1) + head(BYTES, size)
 
 
-def _head(major: int, size: int) -> bytes:
+def head(major: int, size: int) -> bytes:
     """Return an item's head: major type (upper three bits) and size. Source: RFC 8949, section 3."""
     if size < 24:
-        return bytes((major + size,))
-    for low, width in ((24, 1), (25, 2), (26, 4)):
-        if size < 1 << 8 * width:
-            return bytes((major + low,)) + size.to_bytes(width, "big")
-    return bytes((major + 27,)) + size.to_bytes(8, "big")
+        return (major + size).to_bytes()
+    if size < 1 << 8:
+        return (major + 24 << 8 | size).to_bytes(2)
+    if size < 1 << 16:
+        return (major + 25 << 16 | size).to_bytes(3)
+    if size < 1 << 32:
+        return (major + 26 << 32 | size).to_bytes(5)
+    return (major + 27 << 64 | size).to_bytes(9)

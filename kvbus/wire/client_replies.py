@@ -6,7 +6,7 @@ from itertools import chain
 
 from kvbus.core.request import Call
 from kvbus.errors import ClientError, TooLarge
-from kvbus.wire.cbor import dumps, with_lists_of_one
+from kvbus.wire.cbor import BYTES, NUMBER, dumps, head, with_lists_of_one
 
 _ITEM_OVERHEAD_BYTES = 16
 _ERROR_BYTES = 160
@@ -36,6 +36,9 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
     """
     if call.error is not None:
         return dumps({"id": call.id, "ok": False, "error": error_map(call.error)})
+    tells_more = call.packed or call.errors or call.fields or call.degraded or call.receipt or call.explain is not None
+    if not tells_more and (plain := _plain_reply(call)):
+        return plain
     reply: dict[str, object] = {"id": call.id, "ok": True}
     if call.packed:
         _fill_batch(reply, call, reply_bytes)
@@ -58,6 +61,26 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
     if call.packed and call.kind == "get":
         return with_lists_of_one(reply, "values", call.values)
     return dumps(reply)
+
+
+def _plain_reply(call: Call) -> bytes | None:
+    """Write by hand what the encoder would make of a put's reply, or a get's with one value; None for any other."""
+    number, token = call.id, call.tokens[0] if call.tokens else None
+    if type(number) is not int:
+        return None
+    if type(token) is bytes and call.token_name == "ctx":
+        version = b"\x63ctx" + head(BYTES, len(token)) + token
+    elif type(token) is int and token >= 0 and call.token_name == "rev":
+        version = b"\x63rev" + head(NUMBER, token)
+    else:
+        return None
+    if call.kind == "put":
+        return b"".join((b"\xa3\x62id", head(NUMBER, number), b"\x62ok\xf5", version))
+    if call.kind != "get" or len(call.values[0]) != 1:
+        return None
+    (value,) = call.values[0]
+    size = head(BYTES, len(value))
+    return b"".join((b"\xa4\x62id", head(NUMBER, number), b"\x62ok\xf5\x66values\x81", size, value, version))
 
 
 def _fill_batch(reply: dict[str, object], call: Call, reply_bytes: int) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import cast
 
 from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -24,77 +24,21 @@ from kvbus.core.request import (
     ScanRequest,
 )
 from kvbus.core.tick import Tick
-from kvbus.core.topology.wishes import MEMBER_OPERATIONS
 from kvbus.core.watches import WATCH
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
-from kvbus.wire import fault_requests, request_fields
+from kvbus.wire import request_fields
 from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.plain_requests import plain_request
+from kvbus.wire.request_options import KIND_OF, NODE_OPS, UNSERVED, ServedKeyspace, check_names, options_of
 
-MAX_TTL_MS = 1 << 46
+__all__ = ["RETRY_AFTER_MS", "Intake", "ServedKeyspace"]
+
 RETRY_AFTER_MS = 100
 # Waiting counts in steps, so that requests still share columns.
 _WAIT_STEP_MS = 50
 # A longer body that is to be shed is not decoded for its id.
 _DECODED_SHED_BYTES = 1 << 18
-
-_ADMIN_OPS = ("admin.flush", "admin.compact", "admin.digests", "admin.repair")
-_NODE_OPS = frozenset(
-    {"hello", "ping", "topology", "stats", WATCH, *_ADMIN_OPS, *MEMBER_OPERATIONS, *fault_requests.FIELDS}
-)
-_COMMON = frozenset({"id", "op", "ks", "deadline_ms"})
-_READ_OPTIONS = frozenset({"r", "pr", "cl", "stale", "receipt"})
-_WRITE_OPTIONS = frozenset({"w", "pw", "cl", "session", "seq", "rev", "receipt"})
-_FIELDS: Mapping[str, frozenset[str]] = {
-    "get": _COMMON | _READ_OPTIONS | {"key", "explain", "with_ttl"},
-    "mget": _COMMON | _READ_OPTIONS | {"keys", "with_ttl"},
-    "put": _COMMON | _WRITE_OPTIONS | {"key", "value", "ctx", "ttl_ms"},
-    "mput": _COMMON | _WRITE_OPTIONS | {"keys", "values", "ctxs", "ttl_ms"},
-    "delete": _COMMON | _WRITE_OPTIONS | {"key", "ctx"},
-    "cas": _COMMON | _WRITE_OPTIONS | {"key", "value", "ttl_ms"},
-    "incr": _COMMON | _WRITE_OPTIONS | {"key", "by", "once", "ttl_ms"},
-    "scan": _COMMON | _READ_OPTIONS | {"prefix", "limit", "cursor", "with_values", "with_ttl"},
-    "hello": _COMMON | {"v", "client"},
-    "ping": _COMMON,
-    "topology": _COMMON | {"epoch"},
-    "stats": _COMMON,
-    WATCH: _COMMON | {"prefix", "partitions", "cursor", "position", "wait_ms"},
-    **dict.fromkeys(_ADMIN_OPS, _COMMON),
-    "admin.repair": _COMMON | {"partition"},
-    "admin.join": _COMMON | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter"},
-    "admin.leave": _COMMON | {"name", "lost", "preview"},
-    "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts"},
-    "admin.weigh": _COMMON | {"name", "weight", "preview"},
-    **{op: _COMMON | names for op, names in fault_requests.FIELDS.items()},
-}
-_PLAIN: Mapping[str, frozenset[str]] = {
-    "get": frozenset({"id", "op", "ks", "key"}),
-    "mget": frozenset({"id", "op", "ks", "keys"}),
-    "put": frozenset({"id", "op", "ks", "key", "value"}),
-    "mput": frozenset({"id", "op", "ks", "keys", "values"}),
-    "delete": frozenset({"id", "op", "ks", "key"}),
-    "cas": frozenset({"id", "op", "ks", "key", "value", "rev"}),
-    "incr": frozenset({"id", "op", "ks", "key", "by", "once"}),
-    "scan": frozenset({"id", "op", "ks"}),
-}
-"""The fields with which a request asks for nothing beyond its operation, in every mode."""
-_WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
-_EVERY_MODES = frozenset(
-    {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
-)
-_UNSERVED = frozenset({"update"})
-_KIND_OF = {
-    "get": "get", "mget": "get", "put": "put", "mput": "put", "delete": "delete", "cas": "cas", "incr": "incr",
-    "scan": "scan",
-}  # fmt: skip
-
-
-class ServedKeyspace(NamedTuple):
-    """What the intake must know of a keyspace: its mode's name, version token and requests."""
-
-    mode: str
-    token_name: str
-    operations: Mapping[str, frozenset[str]]
 
 
 class Intake:
@@ -111,6 +55,8 @@ class Intake:
         self._limits = limits
         self._held = held
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
+        # Those of the request before: the next one is mostly of its kind.
+        self._last: RequestColumns | None = None
         self._alone: list[RequestColumns] = []
         self._scans: list[ScanRequest] = []
         self._node_requests: list[NodeRequest] = []
@@ -127,7 +73,7 @@ class Intake:
             "mget": self._batch,
             "mput": self._batch,
             "scan": self._scan,
-            **dict.fromkeys(_NODE_OPS, self._node_request),
+            **dict.fromkeys(NODE_OPS, self._node_request),
         }
 
     def open(self, name: str, keyspace: ServedKeyspace) -> None:
@@ -144,6 +90,11 @@ class Intake:
         try:
             if len(body) > self._limits.request_bytes:
                 raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
+            if waited_ms < _WAIT_STEP_MS and (plain := plain_request(body)) is not None:
+                request_id, name, key, value = plain
+                op = "get" if value is None else "put"
+                if self._takes_plain(origin, request_id, op, name, key, value):
+                    return
             fields = decode_map(body)
             request_id = request_fields.request_id(fields)
             named = fields.get("op")
@@ -160,6 +111,25 @@ class Intake:
             self._refuse(origin, None, op, BadRequest(f"not a strict CBOR map: {error}"))
         except ClientError as error:
             self._refuse(origin, request_id, op, error)
+
+    def _takes_plain(
+        self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
+    ) -> bool:
+        """Take a get or put without options; False where something is wrong with it, which the long way names."""
+        keyspace, limits = self._keyspaces.get(name), self._limits
+        if keyspace is None or op not in keyspace.operations:
+            return False
+        if len(key) > limits.key_bytes or (value is not None and len(value) > limits.value_bytes):
+            return False
+        if type(origin) is ClientOrigin and origin.grant is not None:
+            origin.grant.check(op, {"ks": name})
+        call = Call(origin, request_id, op, op, 1, False, keyspace.token_name)
+        columns = self._column_for(call, name, DEFAULT_OPTIONS, [key])
+        if value is not None:
+            columns.values.append(value)
+            columns.contexts.append(None)
+        self._add_one(columns, call, key)
+        return True
 
     def shed(self, origin: ClientOrigin, body: bytes) -> None:
         """Refuse a request because too many wait; nothing but its id is looked at."""
@@ -183,7 +153,7 @@ class Intake:
         self.operations = 0
         if self._columns or self._alone:
             tick.requests = [*self._columns.values(), *self._alone]
-            self._columns, self._alone = {}, []
+            self._columns, self._alone, self._last = {}, [], None
         if self._scans:
             tick.scans, self._scans = self._scans, []
         if self._node_requests:
@@ -200,7 +170,7 @@ class Intake:
         self.refused.append(call)
 
     def _unknown(self, op: str, fields: dict[str, object]) -> ClientError:
-        if op in _UNSERVED:
+        if op in UNSERVED:
             name = request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
             keyspace = self._keyspaces.get(name)
             if keyspace is None:
@@ -216,7 +186,7 @@ class Intake:
         op = cast("str", fields["op"])
         keyspace = self._keyspace(fields, op)
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
-        options = self._options(fields, op, keyspace)
+        options = options_of(fields, op, keyspace)
         key = request_fields.key(fields.get("key"), self._limits)
         call = Call(origin, request_id, op, op, 1, False, keyspace.token_name)
         if op == "get":
@@ -233,6 +203,9 @@ class Intake:
             columns = self._column_for(call, name, options, [key])
             columns.values.append(value)
             columns.contexts.append(context)
+        self._add_one(columns, call, key)
+
+    def _add_one(self, columns: RequestColumns, call: Call, key: bytes) -> None:
         self.operations += 1
         columns.calls.append(call)
         columns.slots.append(0)
@@ -244,10 +217,10 @@ class Intake:
         op = cast("str", fields["op"])
         keyspace = self._keyspace(fields, op)
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
-        options = self._options(fields, op, keyspace)
+        options = options_of(fields, op, keyspace)
         keys = request_fields.keys(fields.get("keys"), self._limits)
         count = len(keys)
-        call = Call(origin, request_id, op, _KIND_OF[op], count, True, keyspace.token_name)
+        call = Call(origin, request_id, op, KIND_OF[op], count, True, keyspace.token_name)
         if op == "mget":
             columns = self._column_for(call, name, options, keys)
         else:
@@ -270,7 +243,7 @@ class Intake:
 
     def _scan(self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]) -> None:
         keyspace = self._keyspace(fields, "scan")
-        options = self._options(fields, "scan", keyspace)
+        options = options_of(fields, "scan", keyspace)
         prefix = fields.get("prefix", b"")
         if type(prefix) is not bytes:
             raise BadRequest("prefix must be bytes")
@@ -292,7 +265,7 @@ class Intake:
         self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]
     ) -> None:
         op = cast("str", fields["op"])
-        _check_names(fields, op)
+        check_names(fields, op)
         request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
         if type(fields.get("v", 0)) is not int:
             raise BadRequest("v must be an unsigned integer")
@@ -307,7 +280,10 @@ class Intake:
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
         """Return the columns that ``call`` belongs to: its own ones if part of it has to wait."""
         if self._held is None or self._held.admits(call, name, keys):
-            return self._column(call.kind, name, options)
+            last = self._last
+            if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:
+                last = self._last = self._column(call.kind, name, options)
+            return last
         self._divided = RequestColumns(call.kind, name, options)
         return self._divided
 
@@ -337,42 +313,10 @@ class Intake:
             raise UnknownKeyspace(
                 f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
             )
-        if _KIND_OF[op] not in keyspace.operations:
+        if KIND_OF[op] not in keyspace.operations:
             instead = ": both sides of a cut network would count; use a CP keyspace" if op == "incr" else ""
             raise Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}{instead}")
         return keyspace
-
-    def _options(self, fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:
-        served = keyspace.operations[_KIND_OF[op]]
-        if fields.keys() <= (_WITH_CONTEXT if "ctx" in served else _PLAIN)[op]:
-            return DEFAULT_OPTIONS
-        plain = True
-        for name, value in fields.items():
-            if name not in _EVERY_MODES:
-                option = "ctx" if name == "ctxs" else name
-                plain = plain and option == "ctx"
-                # A flag that is false and an absent token ask for nothing.
-                asks = value is not None and value is not False
-                if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
-                    raise Unsupported(f"{op} has no {name} in keyspaces of mode {keyspace.mode}; send it without")
-        if not fields.keys() <= _FIELDS[op]:
-            _check_names(fields, op)
-        if plain and "with_ttl" not in fields:
-            return DEFAULT_OPTIONS
-        level = None if fields.get("cl") is None else request_fields.text(fields, "cl")
-        return Options(
-            r=request_fields.uint(fields, "r", 1, 255),
-            w=request_fields.uint(fields, "w", 1, 255),
-            pr=request_fields.uint(fields, "pr", 1, 255),
-            pw=request_fields.uint(fields, "pw", 1, 255),
-            cl=level,
-            ttl_ms=request_fields.uint(fields, "ttl_ms", 1, MAX_TTL_MS),
-            deadline_ms=request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms,
-            receipt=request_fields.flag(fields, "receipt"),
-            explain=request_fields.flag(fields, "explain"),
-            stale=request_fields.flag(fields, "stale"),
-            with_ttl=request_fields.flag(fields, "with_ttl"),
-        )
 
 
 def _take_off_deadline(fields: dict[str, object], waited_ms: int) -> None:
@@ -388,9 +332,3 @@ def _take_off_deadline(fields: dict[str, object], waited_ms: int) -> None:
             details={"retry_after_ms": RETRY_AFTER_MS},
         )
     fields["deadline_ms"] = asked_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS
-
-
-def _check_names(fields: Mapping[str, object], op: str) -> None:
-    for name in sorted(fields):
-        if name not in _FIELDS[op]:
-            raise BadRequest(f"{op} has no field {request_fields.clipped(name)}")

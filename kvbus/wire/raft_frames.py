@@ -5,10 +5,9 @@ Heartbeats and their answers are as many as there are groups, so those of all gr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from struct import Struct, pack, unpack_from
 from struct import error as struct_error
-from typing import cast
 
 from kvbus.consensus.messages import (
     Append,
@@ -32,7 +31,8 @@ _FIXED: Mapping[int, tuple[type[Message], Struct]] = {
 }
 _NUMBERS: Mapping[type, int] = {kind: number for number, (kind, _) in _FIXED.items()}
 _APPEND_HEAD = Struct("<BQQQQI")
-_APPEND_ONE = Struct("<BQQQQIQ")
+_APPEND_ONE = Struct("<BQQQQIQII")
+"""Up to the bytes of an append's only entry."""
 _BEAT = Struct("<IQQQQQ")
 _BEAT_ANSWER = Struct("<IQQQ")
 
@@ -43,13 +43,14 @@ def pack_message(message: Message) -> bytes:
         term, previous_index, previous_term, terms, entries, commit = message
         count = len(terms)
         if count == 1:
-            head = _APPEND_ONE.pack(_APPEND, term, previous_index, previous_term, commit, 1, terms[0])
-        else:
-            head = _APPEND_HEAD.pack(_APPEND, term, previous_index, previous_term, commit, count)
-            head += pack(f"<{count}Q", *terms)
-        return head + pack_full_column(entries)
+            (entry,) = entries
+            return (
+                _APPEND_ONE.pack(_APPEND, term, previous_index, previous_term, commit, 1, *terms, 1, len(entry)) + entry
+            )
+        head = _APPEND_HEAD.pack(_APPEND, term, previous_index, previous_term, commit, count)
+        return head + pack(f"<{count}Q", *terms) + pack_full_column(entries)
     number = _NUMBERS[type(message)]
-    return bytes([number]) + _FIXED[number][1].pack(*message)
+    return number.to_bytes() + _FIXED[number][1].pack(*message)
 
 
 def unpack_message(data: bytes) -> Message:
@@ -59,6 +60,10 @@ def unpack_message(data: bytes) -> Message:
         PeerProtocolError: it is nothing of that kind.
     """
     try:
+        if data[0] == _APPEND and len(data) >= _APPEND_ONE.size:
+            _, term, previous_index, previous_term, commit, count, its_term, items, size = _APPEND_ONE.unpack_from(data)
+            if count == items == 1 and len(data) == _APPEND_ONE.size + size:
+                return Append(term, previous_index, previous_term, (its_term,), (data[_APPEND_ONE.size :],), commit)
         if data[0] == _APPEND:
             _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
             begin = _APPEND_HEAD.size
@@ -70,7 +75,7 @@ def unpack_message(data: bytes) -> Message:
         kind, form = _FIXED[data[0]]
         if len(data) != 1 + form.size:
             raise PeerProtocolError(f"a Raft message of {len(data)} bytes")
-        return cast("Callable[..., Message]", kind)(*form.unpack_from(data, 1))
+        return kind._make(form.unpack_from(data, 1))
     except (struct_error, ColumnError, LookupError) as error:
         raise PeerProtocolError(f"not a Raft message: {error}") from error
 

@@ -196,11 +196,10 @@ class SegmentRaftLog:
     def term(self, group: int, index: int) -> int:
         """Return the term of an entry that is kept, or of the one before the first (see the port)."""
         known = self._known(group)
-        if index == known.offset:
-            return known.offset_term
-        if not known.offset < index <= known.last:
+        place = index - known.offset
+        if not 0 <= place <= len(known.terms):
             raise IndexError(f"group {group} keeps entries {known.offset + 1} to {known.last}, not {index}")
-        return known.terms[index - known.offset - 1]
+        return known.terms[place - 1] if place else known.offset_term
 
     def entries(self, group: int, first: int, last: int) -> list[bytes]:
         """Return the entries from ``first`` to ``last``, both included (see the port)."""
@@ -214,11 +213,11 @@ class SegmentRaftLog:
         if len(terms) != len(entries):
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
         known = self._known(group)
-        if not max(known.offset, known.applied) < first <= known.last + 1:
+        kept = first - known.offset - 1
+        if first <= known.applied or not 0 <= kept <= len(known.entries):
             lowest = max(known.offset, known.applied) + 1
             raise IndexError(f"group {group} takes entries from {lowest} to {known.last + 1} on, not from {first}")
         changed = self._writable(group)
-        kept = first - changed.offset - 1
         cut_terms, cut_entries = changed.terms[kept:], changed.entries[kept:]
 
         def undo() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 from time import sleep
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -38,10 +39,11 @@ class Router:
         self.trackers: list[Tracker] = []
         self.waiting: list[bytes] = []
 
-    def recv(self, flags: int) -> bytes:
+    def recv(self, flags: int, *, copy: bool = True) -> object:
         if not self.waiting:
             raise zmq.Again
-        return self.waiting.pop(0)
+        frame = self.waiting.pop(0)
+        return frame if copy else SimpleNamespace(bytes=frame, more=bool(self.waiting))
 
     def getsockopt(self, option: int) -> int:
         return int(zmq.POLLIN if option == zmq.EVENTS else 1) if self.waiting else 0

@@ -36,7 +36,7 @@ def test_what_a_commit_does_meanwhile_comes_between_the_write_and_the_sync() -> 
 def test_a_disk_that_fails_as_soon_as_it_begins_stops_the_log() -> None:
     disk = MemoryDisk()
     log = opened(disk)
-    log.add(Kind.RECORD, b"payload", lambda: None)
+    log.add(Kind.RECORD, bytes(64 << 10), lambda: None)
     disk.fail_sync = True
     with pytest.raises(OSError, match="Input/output"):
         log.commit(lambda size_bytes: pytest.fail("nothing is done after an error"))

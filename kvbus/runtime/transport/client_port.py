@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from time import monotonic
-from typing import cast
 
 import zmq
 
@@ -15,6 +14,7 @@ from kvbus.errors import Overloaded
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.back_pressure import PAUSE_SECONDS, BackPressure
 from kvbus.runtime.transport.held_requests import HeldRequest, HeldRequests
+from kvbus.runtime.transport.sockets import plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
 from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
@@ -69,6 +69,8 @@ class ClientPort:
         # What tracks replies has a thread and sockets of its own; a large reply may find no more files for them.
         zmq.Frame(b"-", track=True, copy=False, copy_threshold=0)
         self._socket = socket
+        self._send = plain_send(socket)
+        self._last_origin = ClientOrigin(b"", False)
         self._intake = intake
         self._reply_bytes = reply_bytes
         self._authenticator = authenticator
@@ -96,12 +98,14 @@ class ClientPort:
         try:
             for number in range(_MESSAGES_A_TICK):
                 origin = sender()
-                frame = receive(_AT_ONCE)  # A ROUTER never has a routing id alone.
-                if more(zmq.RCVMORE):
-                    size += self._take_frames(origin, frame, add)
+                # A ROUTER never has a routing id alone. A frame knows whether more follow; to ask costs more.
+                frame = receive(_AT_ONCE, copy=False)
+                body = frame.bytes
+                if frame.more:
+                    size += self._take_frames(origin, body, add)
                 else:
-                    add(origin, frame)
-                    size += len(frame)
+                    add(origin, body)
+                    size += len(body)
                 if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
                     break
                 # One message is the usual case, and an exception costs three times a look.
@@ -157,7 +161,10 @@ class ClientPort:
 
     def _anybody(self) -> ClientOrigin:
         """Receive the next message's sender."""
-        return ClientOrigin(self._socket.recv(_AT_ONCE), False)
+        routing_id = self._socket.recv(_AT_ONCE)
+        if routing_id != self._last_origin.routing_id:
+            self._last_origin = ClientOrigin(routing_id, False)
+        return self._last_origin
 
     def _somebody_known(self) -> ClientOrigin:
         """Receive the next message's sender, and look up what it may do."""
@@ -222,14 +229,15 @@ class ClientPort:
 
     def reply(self, call: Call) -> None:
         """Send the reply; a client that has gone or does not read loses it."""
-        origin = cast("ClientOrigin", call.origin)
+        origin = call.origin
+        assert isinstance(origin, ClientOrigin), "modes answer peers themselves"
         if not self._begin_reply(origin):
             return
         body = encode_reply(call, self._reply_bytes)
         backlog = self._unread.of(origin.routing_id)
         fresh_bytes = backlog.fresh_bytes + len(body)
         if fresh_bytes < TRACKED_BYTES:
-            self._socket.send(body, _AT_ONCE)
+            self._send(body, _AT_ONCE)
             backlog.fresh_bytes = fresh_bytes
         elif call.kind in ("get", "scan") and not backlog.has_room(len(body)):
             self._unread.behind[origin.routing_id] = 0.0
@@ -246,13 +254,13 @@ class ClientPort:
         ZeroMQ looks for room at a message's first frame, and takes the others in any case.
         """
         try:
-            self._socket.send(origin.routing_id, _AT_ONCE_WITH_MORE)
+            self._send(origin.routing_id, _AT_ONCE_WITH_MORE)
         except zmq.ZMQError as error:
             self.dropped_replies_total += 1
             self._unread.lost(origin.routing_id, monotonic(), is_gone=error.errno == zmq.EHOSTUNREACH)
             return False
         if origin.delimited:
-            self._socket.send(b"", _AT_ONCE_WITH_MORE)
+            self._send(b"", _AT_ONCE_WITH_MORE)
         if self._unread.behind.get(origin.routing_id):
             self._unread.behind[origin.routing_id] = 0.0
         return True

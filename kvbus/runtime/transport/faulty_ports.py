@@ -106,7 +106,7 @@ class FaultyPeerPort(PeerPort):
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
         if not (self._faults.is_active or self._unheard):
-            return super()._drain(frames)
+            return PeerPort._drain(self, frames)
         arrived: list[tuple[NodeIndex, bytes]] = []
         more_waits = super()._drain(arrived)
         now = monotonic()

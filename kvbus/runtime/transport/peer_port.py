@@ -15,7 +15,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer
-from kvbus.runtime.transport.sockets import Log, SocketSettings, has_message, open_socket
+from kvbus.runtime.transport.sockets import Log, SocketSettings, has_message, open_socket, plain_send
 from kvbus.wire.handshake import Handshake, Refusal
 from kvbus.wire.peer_frames import (
     FENCED,
@@ -39,7 +39,6 @@ _HELLO_BYTE = bytes([HELLO])
 # Plain integers: combining pyzmq's flag enums costs more than a frame's send.
 _AT_ONCE = int(zmq.NOBLOCK)
 _AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_READABLE = int(zmq.POLLIN)
 _REHELLO_SECONDS = 2.0
 _MAX_CONNECTIONS = 1024
 # Whoever reaches the port may say anything, but may not fill the log.
@@ -51,10 +50,11 @@ _STRANGER = "?"
 class PeerSocket:
     """This node's DEALER to one peer, and what keeps it connected."""
 
-    __slots__ = ("connected", "dialer", "hello_at", "socket", "up")
+    __slots__ = ("connected", "dialer", "hello_at", "send", "socket", "up")
 
     def __init__(self, socket: zmq.Socket[bytes], dialer: Dialer) -> None:
         self.socket = socket
+        self.send = plain_send(socket)
         self.dialer = dialer
         self.connected = False
         self.up = False
@@ -123,7 +123,7 @@ class PeerPort:
         if self._fences:
             tick.fences, self._fences = self._fences, []
         more_waits = False
-        if int(self._router.getsockopt(zmq.EVENTS)) & _READABLE:
+        if has_message(self._router):
             more_waits = self._drain(tick.frames)
         if self._changes:
             tick.links += self._changes
@@ -131,29 +131,29 @@ class PeerPort:
         return more_waits
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
-        receive, more, senders = self._router.recv, self._router.getsockopt, self._senders
+        receive, senders = self._router.recv, self._senders
         size = 0
-        try:
-            for number in range(_MESSAGES_A_TICK):
-                routing_id = receive(_AT_ONCE)
-                message: list[bytes] = []
-                while more(zmq.RCVMORE):
-                    message.append(receive(_AT_ONCE))
-                sender = senders.get(routing_id)
-                if sender is None or not message or message[0][:1] == _HELLO_BYTE:
-                    self._greet(routing_id, message[0] if message else b"")
-                elif len(message) > MAX_FRAMES:
-                    self.dropped_messages_total += 1
-                else:
-                    frames += [(sender, frame) for frame in message]
-                    size += sum(map(len, message))
-                    if size >= _BYTES_A_TICK:
-                        return True
-                # One message is the usual case, and an exception costs three times a look.
-                if number == 0 and not int(more(zmq.EVENTS)) & _READABLE:
-                    return False
-        except zmq.Again:
-            return False
+        for _ in range(_MESSAGES_A_TICK):
+            routing_id = receive(_AT_ONCE)
+            # A ROUTER never has a routing id alone. A frame knows whether more follow; to ask costs more.
+            part = receive(_AT_ONCE, copy=False)
+            message = [part.bytes]
+            while part.more:
+                part = receive(_AT_ONCE, copy=False)
+                message.append(part.bytes)
+            sender = senders.get(routing_id)
+            if sender is None or message[0][:1] == _HELLO_BYTE:
+                self._greet(routing_id, message[0])
+            elif len(message) > MAX_FRAMES:
+                self.dropped_messages_total += 1
+            else:
+                for frame in message:
+                    frames.append((sender, frame))
+                    size += len(frame)
+                if size >= _BYTES_A_TICK:
+                    break
+            if not has_message(self._router):
+                return False
         return True
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
@@ -171,8 +171,8 @@ class PeerPort:
         try:
             last = len(frames) - 1
             for i in range(last):
-                link.socket.send(frames[i], _AT_ONCE_WITH_MORE)
-            link.socket.send(frames[last], _AT_ONCE)
+                link.send(frames[i], _AT_ONCE_WITH_MORE)
+            link.send(frames[last], _AT_ONCE)
         except zmq.ZMQError:
             self.dropped_messages_total += 1
             self._down(peer, "its queue is full or the connection is gone")

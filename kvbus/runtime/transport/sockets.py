@@ -81,6 +81,11 @@ def has_message(socket: zmq.Socket[bytes]) -> bool:
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
 
 
+def plain_send(socket: zmq.Socket[bytes]) -> Callable[[bytes, int], object]:
+    """Return the socket's compiled ``send``: the one around it, for draft sockets' options, doubles its time."""
+    return super(zmq.Socket, socket).send if type(socket) is zmq.Socket else socket.send
+
+
 def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
     """Bind to ``address``.
 

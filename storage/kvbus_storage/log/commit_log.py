@@ -30,6 +30,9 @@ from kvbus_storage.log.recovery import LogTail
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES, begin_segment
 from kvbus_storage.options import EngineOptions
 
+_WRITTEN_AHEAD_BYTES = 64 << 10
+"""For a smaller commit it costs more than it saves to have the disk begin before the sync."""
+
 
 class CommitLog(EngineState):
     """The log of one engine, open for appending after what was recovered; ``segment`` is the newest one's number.
@@ -116,7 +119,7 @@ class CommitLog(EngineState):
             self.look_for_space(self._has_space)
         is_due = votes or self.is_sync_due()
         if meanwhile is not None:
-            if is_due and size_bytes and self._file is not None:
+            if is_due and size_bytes >= _WRITTEN_AHEAD_BYTES and self._file is not None:
                 with self.stopping_on_error():
                     self._file.begin_sync()
             meanwhile(size_bytes)
