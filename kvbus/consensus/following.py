@@ -36,4 +36,4 @@ def _take_entries(log: GroupLog, message: Append, commit: int) -> tuple[AppendAn
     log.take(previous, terms, message.entries, commit)
     last = previous + len(terms)
     after = max(log.state_lsn, log.append_lsn)
-    return AppendAnswer(log.term, last, True, learner=log.learner), min(message.commit, last), after
+    return AppendAnswer(log.term, last, True, 0, 0, log.learner), min(message.commit, last), after

@@ -29,6 +29,7 @@ from kvbus.consensus.following import answered
 from kvbus.consensus.leader import Leader, Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
+    AT_ONCE,
     Append,
     AppendAnswer,
     Heartbeat,
@@ -45,7 +46,6 @@ from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import RaftLog
 
-_AT_ONCE = Lsn(0)
 _OF_LEADER = (Append, Heartbeat)
 
 
@@ -82,7 +82,7 @@ class Group:
         self._heard_at, self._led_at = now - timing.election, now
         # In a trial or an election; None outside.
         self._ballot: Ballot | None = None
-        self._confirmed: deque[tuple[int, list[object]]] = deque()
+        self.confirmed: deque[tuple[int, list[object]]] = deque()
         self._stand_at = self._patience = 0.0
         self._wait(now)
 
@@ -154,10 +154,7 @@ class Group:
         assert lead is not None, "only a leader proposes"
         first = self.log.last + 1
         self.log.append(first, [lead.term] * len(entries), entries)
-        lead.speak_up()
-        for peer, follower in lead.followers.items():
-            if not follower.is_probed:
-                self._append_to(peer, out)
+        lead.replicate(self.number, first, entries[0], self.commit, out)
         return first
 
     def read(self, token: object) -> None:
@@ -168,12 +165,12 @@ class Group:
     @property
     def applicable(self) -> int:
         """The index up to which entries may be applied: committed, and durable here."""
-        return min(self.commit, self.log.durable)
+        return self.commit if self.commit < self.log.durable else self.log.durable
 
     def applied(self, out: Output) -> None:
         """Take note that all that is applicable was applied: reads that waited for it may be answered."""
-        while self._confirmed and self._confirmed[0][0] <= self.log.applied:
-            out.reads += self._confirmed.popleft()[1]
+        while self.confirmed and self.confirmed[0][0] <= self.log.applied:
+            out.reads += self.confirmed.popleft()[1]
 
     def takes_proposals(self, now: float) -> bool:
         """Say whether this replica leads, and is not handing that over."""
@@ -212,6 +209,9 @@ class Group:
                 self._hear(peer, now, out)
 
     def _step(self, peer: NodeIndex, message: Message, now: float, out: Output) -> None:
+        if type(message) is AppendAnswer and self.lead is not None and message.term == self.log.term:
+            self._take_answer(self.lead, peer, message, now, out)
+            return
         if isinstance(message, Vote):
             self._asked_for_vote(peer, message, now, out)
             return
@@ -260,7 +260,8 @@ class Group:
         follower = lead.followers[peer]
         if isinstance(message, AppendAnswer):
             lead.answered(peer, message)
-            self._append_to(peer, out)
+            if follower.next <= self.log.last:
+                self._append_to(peer, out)
             if now < lead.pauses_until:
                 self._call_successor(lead, out)
         else:
@@ -368,9 +369,10 @@ class Group:
         if 0 < self.log.learner == lead.learner and self.commit >= lead.start:
             with suppress(ReadOnly):
                 self.log.admit()
-        if self.commit >= lead.start and (tokens := lead.confirmed_reads()):
-            self._confirmed.append((self.commit, tokens))
+        if lead.has_reads and self.commit >= lead.start and (tokens := lead.confirmed_reads()):
+            self.confirmed.append((self.commit, tokens))
             self.applied(out)
+            self._offer(out)
 
     def _committed(self, index: int, out: Output) -> None:
         if index > self.commit:
@@ -384,15 +386,7 @@ class Group:
 
     def _append_to(self, peer: NodeIndex, out: Output, *, even_empty: bool = False) -> None:
         assert self.lead is not None, "only a leader appends elsewhere"
-        following = self.lead.followers[peer].next
-        if following > self.log.last and not even_empty:
-            return
-        if following < self.log.first:
-            out.lacking[self.number, peer] = None
-            return
-        message = self.lead.next_append(peer, self.commit, even_empty=even_empty)
-        if message is not None:
-            self._send(out, peer, message)
+        self.lead.append_to(self.number, peer, self.commit, out, even_empty=even_empty)
 
-    def _send(self, out: Output, peer: NodeIndex, message: Message, after: Lsn = _AT_ONCE) -> None:
+    def _send(self, out: Output, peer: NodeIndex, message: Message, after: Lsn = AT_ONCE) -> None:
         out.messages.append(Outgoing(self.number, peer, message, after))

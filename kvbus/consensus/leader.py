@@ -8,7 +8,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Append, AppendAnswer, Heartbeat, Message
+from kvbus.consensus.messages import AT_ONCE, Append, AppendAnswer, Heartbeat, Message, Outgoing, Output
 from kvbus.consensus.quorum import reached
 from kvbus.core.periods import next_period
 from kvbus.core.types import NodeIndex
@@ -97,7 +97,7 @@ class Leader:
         self.learner = log.learner
         self.followers = {peer: Follower(self.start, now) for peer in peers}
         self.round = 0
-        self.beat_at = now
+        self.beat_at = self.since = now
         # Since its last heartbeat that was due: when it may speak up again, and what it then had to say.
         self._soon = now
         self._told: object = None
@@ -162,10 +162,6 @@ class Leader:
             beats.append((peer, Heartbeat(self.term, self.round, known, dispensable, admitted)))
         return beats
 
-    def speak_up(self) -> None:
-        """End the quiet: there are new entries, whose commit the followers are to hear of soon."""
-        self.beat_at = min(self.beat_at, self._soon)
-
     def dispensable(self) -> int:
         """Return up to where no replica needs the entries: all have them, or this one cannot send them any more."""
         everywhere = min([self._log.durable, *(each.match for each in self.followers.values())])
@@ -173,7 +169,11 @@ class Leader:
 
     def committed(self) -> int:
         """Return the index up to which a majority has all entries durably; 0 where that is before this term."""
-        index = reached([self._log.durable, *[each.match for each in self.followers.values()]], self._learners())
+        matches, learners = [self._log.durable], [self._log.learner > 0]
+        for each in self.followers.values():
+            matches.append(each.match)
+            learners.append(each.learner > 0)
+        index = reached(matches, learners)
         return index if index >= self.start else 0
 
     def heard_at(self, now: float) -> float:
@@ -206,8 +206,10 @@ class Leader:
         """Take a follower's answer to an append in this term."""
         follower = self.followers[peer]
         if answer.is_accepted:
-            follower.match = max(follower.match, answer.at)
-            follower.next = max(follower.next, follower.match + 1)
+            if answer.at > follower.match:
+                follower.match = answer.at
+            if follower.next <= follower.match:
+                follower.next = follower.match + 1
             follower.is_probed = follower.match < follower.tried and follower.is_probed
         elif answer.at == follower.next - 1 or (answer.at > follower.match and not follower.is_probed):
             hint = min(answer.hint, answer.at - 1, self._log.last)
@@ -226,6 +228,32 @@ class Leader:
         follower.is_probed = True
         follower.tried = 0
 
+    def replicate(self, group: int, first: int, entry: bytes, commit: int, out: Output) -> None:
+        """Send what was just appended, ``entry`` at ``first`` and any after it; a heartbeat is to follow soon."""
+        if self._soon < self.beat_at:
+            self.beat_at = self._soon
+        # Mostly it is one entry, and the only one that they lack: all get the same message.
+        alone = Append(self.term, first - 1, self.term, (self.term,), (entry,), commit)
+        for peer, follower in self.followers.items():
+            if follower.is_probed:
+                continue
+            if follower.next == first == self._log.last and not self._is_far(follower) and follower.most_from(first):
+                follower.next += 1
+                out.messages.append(Outgoing(group, peer, alone, AT_ONCE))
+            else:
+                self.append_to(group, peer, commit, out)
+
+    def append_to(self, group: int, peer: NodeIndex, commit: int, out: Output, *, even_empty: bool = False) -> None:
+        """Send ``peer`` what it lacks, or have it sent a snapshot."""
+        if self.followers[peer].next < self._log.first:
+            out.lacking[group, peer] = None
+        elif (message := self.next_append(peer, commit, even_empty=even_empty)) is not None:
+            out.messages.append(Outgoing(group, peer, message, AT_ONCE))
+
+    def _is_far(self, follower: Follower) -> bool:
+        # What it has not answered for must still be there if it is to be sent again.
+        return follower.next - follower.match > _MOST_UNANSWERED or follower.match + 1 < self._log.first
+
     def next_append(self, peer: NodeIndex, commit: int, *, even_empty: bool = False) -> Message | None:
         """Return what ``peer`` lacks, as much as a message holds; None where nothing is to be sent.
 
@@ -235,9 +263,7 @@ class Leader:
         first = follower.next
         if first < log.first:
             return None
-        # What it has not answered for must still be there if it is to be sent again.
-        is_far = first - follower.match > _MOST_UNANSWERED or follower.match + 1 < log.first
-        if first > log.last or (is_far and not follower.is_probed):
+        if first > log.last or (self._is_far(follower) and not follower.is_probed):
             if not even_empty:
                 return None
             entries: list[bytes] = []

@@ -34,6 +34,8 @@ class GroupLog:
         self._group, self._start, self._place = group, start, place
         self._pending: deque[tuple[Lsn, int]] = deque()
         self.learner = 0
+        # What was appended since somebody last set this to 0.
+        self.fresh_bytes = 0
         self.reload()
 
     def reload(self) -> None:
@@ -166,7 +168,9 @@ class GroupLog:
         """
         replaced_bytes = _size(self.entries(first, self.last)) if first <= self.last else 0
         self.append_lsn = self._log.append(self._group, first, terms, entries)
-        self.size_bytes += _size(entries) - replaced_bytes
+        size_bytes = _size(entries)
+        self.size_bytes += size_bytes - replaced_bytes
+        self.fresh_bytes += size_bytes
         if first <= self.last:
             self.durable = min(self.durable, first - 1)
             self._pending = deque((lsn, min(last, first - 1)) for lsn, last in self._pending)
@@ -180,7 +184,7 @@ class GroupLog:
 
     def is_unsynced(self, durable: Lsn) -> bool:
         """Say whether something was written that is not durable yet."""
-        return max(self.state_lsn, self.append_lsn) > durable
+        return self.append_lsn > durable or self.state_lsn > durable
 
     @property
     def applied(self) -> int:
@@ -219,6 +223,9 @@ class GroupLog:
         Raises:
             ReadOnly: the disk is full; nothing changed.
         """
+        if previous == self.last and terms:
+            self.append(previous + 1, terms, entries)
+            return
         known = 0
         while known < len(terms) and self.has(previous + 1 + known, terms[known]):
             known += 1

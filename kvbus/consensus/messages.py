@@ -9,6 +9,8 @@ from typing import NamedTuple, TypeAlias
 
 from kvbus.core.types import Lsn, NodeIndex
 
+AT_ONCE = Lsn(0)
+
 
 class Vote(NamedTuple):
     """Asks for a vote in ``term``. ``is_trial`` (PreVote): would you give it? Nothing changes by asking.

@@ -17,7 +17,7 @@ def reached(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
     """Return the largest value that a quorum has reached; each member has one, and says whether it is a learner."""
     needed = len(values) // 2
     if True not in learners:
-        return sorted(values, reverse=True)[needed]
+        return sorted(values)[~needed]
     voters = sorted((value for value, is_learner in zip(values, learners, strict=True) if not is_learner), reverse=True)
     everywhere = min(values)
     return max(everywhere, voters[needed]) if len(voters) > needed else everywhere

@@ -11,6 +11,7 @@ from kvbus.consensus.leader import Leader
 from kvbus.consensus.messages import AppendAnswer, HeartbeatAnswer, Message, Output, VoteAnswer
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus_modes.cp import entries, snapshots
+from kvbus_modes.cp.local_reads import LocalReads
 from kvbus_modes.cp.mode import CpMode
 from kvbus_modes.cp.requests import Requests
 from tests.mutants.planting import Mutant, replace_function, replace_method
@@ -43,6 +44,22 @@ def reads_unconfirmed() -> None:
     replace_method(Leader, "confirmed_reads", confirmed_reads)
 
 
+def follower_reads_behind() -> None:
+    """A follower answers gets from what it has applied, whatever the leader has committed."""
+    original = LocalReads._read_index
+    replace_method(LocalReads, "_read_index", lambda *given: min(original(*given), 1))
+
+
+def any_term_confirms() -> None:
+    """A replica that is in another term confirms a get."""
+    original = LocalReads._read_index
+
+    def read_index(self: LocalReads, number: int, term: int, commit: int) -> int:
+        return original(self, number, self._replicas.groups[number].log.term, commit)
+
+    replace_method(LocalReads, "_read_index", read_index)
+
+
 def any_answer_confirms() -> None:
     """An answer to an earlier heartbeat confirms what was asked later."""
     original = Group._take_answer
@@ -62,7 +79,7 @@ def read_before_own_commit() -> None:
     def tally(self: Group, out: Output) -> None:
         lead = self.lead
         if lead is not None and (tokens := lead.confirmed_reads()):
-            self._confirmed.append((self.commit, tokens))
+            self.confirmed.append((self.commit, tokens))
             self.applied(out)
         original(self, out)
 
@@ -135,6 +152,11 @@ MUTANTS = [
     Mutant(
         "cp-reads-unconfirmed", "a deposed leader answers reads", reads_unconfirmed,
         test="tests/sim/test_cp_campaign.py::test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value",
+    ),
+    Mutant("cp-follower-reads-behind", "a follower reads before it has applied", follower_reads_behind, _PROMISES, "cp"),
+    Mutant(
+        "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
+        test="tests/sim/test_cp_short_ways.py::test_no_read_is_confirmed_by_one_that_is_in_a_later_term_or_may_have_been",
     ),
     Mutant("cp-one-copy-is-enough", "the leader's copy commits an entry", one_copy_is_enough, _REPLACED, "cp"),
     Mutant("cp-cas-unchecked", "a cas does not look at the revision", cas_unchecked, _PROMISES, "cp"),

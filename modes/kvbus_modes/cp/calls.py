@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from typing import cast
 
 from kvbus.core.keyspace import partition_of_key
@@ -14,7 +15,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked, Moved
+from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked, Found, Moved
 
 MODE = "cp"
 _PART_BYTES = 4 << 20
@@ -28,37 +29,41 @@ def parts(
 
     Of one group, the parts with later writes come later. ``group_of`` has each partition's group.
     """
-    most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes))
     engine_keys = locator.engine_keys(columns.keys)
-    chosen: dict[tuple[int, int], list[int]] = {}
-    times: dict[bytes, int] = {}
     if columns.kind == "incr":
         yield from _increments(columns, engine_keys, locator, group_of)
         return
-    repeats = columns.kind != "get" and len(set(engine_keys)) < len(engine_keys)
-    time = 0
-    for index, key in enumerate(engine_keys):
-        if repeats:
-            time = times[key] = times.get(key, -1) + 1
-        chosen.setdefault((time, group_of[partition_of_key(key)]), []).append(index)
-    for (_, group), found in chosen.items():
-        for start in range(0, len(found), most):
-            indices = found[start : start + most]
-            part = columns if len(indices) == len(columns.keys) else columns.select(indices)
-            nothing: list[bytes | None] = [None] * len(indices)
-            yield (
-                part,
-                Asked(
-                    "get" if columns.kind == "get" else "put",
-                    locator.keyspace.space,
-                    group,
-                    [engine_keys[index] for index in indices],
-                    [WITH_LIFE] * len(indices) if columns.options.with_ttl else part.values or nothing,
-                    part.contexts or nothing,
-                    int(columns.options.deadline_ms * DEADLINE_SHARE),
-                    ttl_ms=columns.options.ttl_ms or 0,
-                ),
-            )
+    most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes))
+    kind, space, options = "get" if columns.kind == "get" else "put", locator.keyspace.space, columns.options
+    deadline_ms, ttl_ms = int(options.deadline_ms * DEADLINE_SHARE), options.ttl_ms or 0
+    shares: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
+    if kind == "put" and len(set(engine_keys)) < len(engine_keys):
+        shares = [(group, once) for group, places in shares for once in _each_key_once(places, engine_keys)]
+    if len(engine_keys) > most:
+        shares = [(group, places[at : at + most]) for group, places in shares for at in range(0, len(places), most)]
+    for group, places in shares:
+        part = columns if len(places) == len(engine_keys) else columns.select(places)
+        keys, expected = [engine_keys[at] for at in places], part.contexts or [None] * len(places)
+        values = part.values or [WITH_LIFE if options.with_ttl else None] * len(places)
+        yield part, Asked(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
+
+
+def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
+    """Return the places of the keys of each Raft group."""
+    places: defaultdict[int, list[int]] = defaultdict(list)
+    for at, key in enumerate(engine_keys):
+        places[group_of[partition_of_key(key)]].append(at)
+    return places
+
+
+def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[list[int]]:
+    """Split places into those of the keys' first writes, of their second ones, and so on."""
+    times: dict[bytes, int] = {}
+    found: defaultdict[int, list[int]] = defaultdict(list)
+    for at in places:
+        time = times[keys[at]] = times.get(keys[at], 0) + 1
+        found[time].append(at)
+    return found.values()
 
 
 def _increments(
@@ -99,6 +104,10 @@ class Calls:
     ) -> None:
         """Give each operation of ``columns`` its answer."""
         found = cast("Sequence[Answer]", answers)
+        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind == "incr")
+        if is_plain and {*map(type, found)} == {tuple}:
+            self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)
+            return
         self.pending -= len(columns.calls)
         receipt = self._receipt(group, found, term) if columns.options.receipt else None
         is_read, done = columns.kind == "get", 0
@@ -123,6 +132,15 @@ class Calls:
                 out.reply(call)
         if done:
             self._metrics.requests(columns.kind, MODE, "ok").observe(now - begun, done)
+
+    def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
+        """Give each operation its revision, and a get its values; they want nothing else."""
+        self.pending -= len(found)
+        is_read, reply = columns.kind == "get", out.replies.append
+        for call, slot, (revision, values) in zip(columns.calls, columns.slots, found, strict=True):
+            if call.settle(slot, revision, values if is_read else None):
+                reply(call)
+        self._metrics.requests(columns.kind, MODE, "ok").observe(seconds, len(found))
 
     def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
         """Answer all of ``columns``, which were not counted as pending, with the same error."""

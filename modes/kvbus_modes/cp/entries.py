@@ -18,11 +18,12 @@ from math import inf
 from struct import Struct
 from typing import NamedTuple, TypeAlias
 
-from kvbus.core.columns import pack_column, pack_full_column, unpack_column, unpack_full_column
+from kvbus.core.columns import ABSENT, pack_column, pack_full_column, unpack_column, unpack_full_column
 from kvbus.errors import ClientError, Conflict
 
 _HEAD = Struct("<BQQ")
 _VERSION = 2
+_ABSENT = ABSENT.to_bytes(4, "little")
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
@@ -64,7 +65,8 @@ def decode(entry: bytes) -> Change:
     _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] == _VERSION else (1, 0, 0)
     keys, end = unpack_full_column(entry, _HEAD.size if entry[0] == _VERSION else 1)
     values, end = unpack_column(entry, end)
-    expected, _ = unpack_column(entry, end)
+    is_blind = entry[end + 4 :] == _ABSENT * len(keys)
+    expected: Sequence[bytes | None] = [None] * len(keys) if is_blind else unpack_column(entry, end)[0]
     return Change(keys, values, expected, time_ms, expires_at_ms)
 
 

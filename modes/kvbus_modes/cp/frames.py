@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from struct import Struct
 from typing import NamedTuple, TypeAlias, cast
 
 from kvbus.errors import ClientError, PeerProtocolError, error_from_map
@@ -21,6 +22,16 @@ SNAPSHOT_ANSWER = 0x26
 CARRY = 0x27
 CARRIED = 0x28
 INCREMENT = 0x29
+READ_INDEX = 0x2A
+READ_INDEX_ANSWER = 0x2B
+
+KNOWS_READ_INDEX = 1
+"""A flag of RAFT, BEATS and BEAT_ANSWERS; earlier versions neither set nor mind it."""
+SHORT = 1
+"""A flag: the sender of a FORWARD takes one revision for all operations, and a FORWARD_ANSWER is such a one."""
+_SHORT_ANSWER = Struct("<QQ")
+_FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
+_BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 
 WITH_LIFE = b"life"
 """What stands in ``values`` of a ``get`` that wants to know how long values live on."""
@@ -51,9 +62,9 @@ class Asked(NamedTuple):
     ttl_ms: int = 0
     """For how long what is written lives; 0: for good."""
 
-    def encode(self) -> bytes:
-        """Return the payload of a FORWARD."""
-        return dumps({"_": [*self]})
+    def encode(self, deadline_ms: int, relays: bool) -> bytes:
+        """Return the payload of a FORWARD that has so much time left."""
+        return dumps({"_": [*self[:6], deadline_ms, relays, self.ttl_ms]})
 
 
 class Moved(NamedTuple):
@@ -73,30 +84,36 @@ def read_forward(payload: bytes) -> Asked:
         PeerProtocolError: it is none.
     """
     items = _decoded(payload)
-    if [*map(type, items)] != [str, int, int, list, list, list, int, bool, int]:
+    if [*map(type, items)] != _FORWARD_TYPES:
         raise PeerProtocolError("a FORWARD has a kind, numbers, three columns and a flag")
-    asked = cast("Callable[..., Asked]", Asked)(*items)
-    optional = {bytes, type(None)}
-    is_sound = {*map(type, asked.keys)} == {bytes} and {*map(type, [*asked.values, *asked.expected])} <= optional
+    asked = Asked._make(items)
+    is_sound = {*map(type, asked.keys)} == _BYTES and {*map(type, [*asked.values, *asked.expected])} <= _OPTIONAL_BYTES
     if not is_sound or not len(asked.keys) == len(asked.values) == len(asked.expected):
         raise PeerProtocolError("a FORWARD has three columns of one length")
     return asked
 
 
-def pack_answer(answers: Sequence[Answer] | Moved, term: int = 0) -> bytes:
-    """Return the payload of a FORWARD_ANSWER; ``term`` is that of the leader that gives ``answers``."""
+def pack_answer(answers: Sequence[Answer] | Moved, term: int, flags: int) -> tuple[int, bytes]:
+    """Return flags and payload of the answer to a FORWARD with ``flags``; ``term`` is that of the answering leader."""
     if isinstance(answers, Moved):
-        return dumps({"_": [*answers]})
+        return 0, dumps({"_": [*answers]})
+    first = answers[0]
+    if flags & SHORT and isinstance(first, tuple) and not first[1] and answers.count(first) == len(answers):
+        return SHORT, _SHORT_ANSWER.pack(first[0], term)
     given = [error_map(each) if isinstance(each, ClientError) else [*each] for each in answers]
-    return dumps({"_": [given, term]})
+    return 0, dumps({"_": [given, term]})
 
 
-def read_answer(payload: bytes, count: int) -> tuple[list[Answer], int] | Moved:
+def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | Moved:
     """Decode the answer to a FORWARD of ``count`` operations: one for each, and the leader's term.
 
     Raises:
         PeerProtocolError: it is none.
     """
+    if flags & SHORT and len(payload) == _SHORT_ANSWER.size:
+        revision, term = _SHORT_ANSWER.unpack(payload)
+        one: list[Answer] = [(revision, [])]
+        return one * count, term
     items = _decoded(payload)
     if len(items) == 2:
         first, second = items

@@ -12,6 +12,8 @@ from kvbus.ports.mode import ModeContext
 
 _RETURN_SECONDS = 5.0
 _SECOND_RETURN_SECONDS = 60.0
+_KEPT_SECONDS = 2.0
+"""A new leadership is not given back for so long: its first owner may have handed it over in order to stop."""
 
 
 class Leaderships:
@@ -56,7 +58,8 @@ class Leaderships:
         responsive = self._links.responsive(now)
         for number, group in self._groups.items():
             first = self._topology.raft_owners[number][0]
-            is_away = group.lead is not None and first != self._me and responsive >> first & 1
+            is_settled = group.lead is not None and now >= group.lead.since + _KEPT_SECONDS
+            is_away = is_settled and first != self._me and responsive >> first & 1
             is_away = is_away and first in self._topology.state.goal[number]
             # One that did not take it, or did not keep it, must not cost a pause again and again.
             is_due = now >= self._gave_back.get(number, -inf) + _SECOND_RETURN_SECONDS

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import cast
@@ -11,19 +11,23 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Locator
+from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError
 from kvbus.ports.mode import Mode, ModeContext
-from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
+from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.calls import MODE, Calls, parts
 from kvbus_modes.cp.carry_frames import read_ask
+from kvbus_modes.cp.entries import Outcome
 from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.local_reads import LocalReads
 from kvbus_modes.cp.reading import read_here
 from kvbus_modes.cp.replicas import Replicas
-from kvbus_modes.cp.requests import Reply, Request, Requests
+from kvbus_modes.cp.request import Reply, Request
+from kvbus_modes.cp.requests import Requests
 from kvbus_modes.cp.scans import Scans
 
 OPERATIONS: Mapping[str, frozenset[str]] = {
@@ -56,12 +60,13 @@ class CpMode(Mode):
         self._locators = {name: Locator(topology, ks) for name, ks in self._keyspaces.items()}
         self._next_batch = context.incarnation << _BATCH_BITS
         self._calls = Calls(context.me, topology, context.metrics)
-        self._replicas = Replicas(context, self._applied)
+        self._replicas = Replicas(context, self._committed, self._applied)
         self._requests = Requests(links, topology, self._replicas, self._new_batch)
+        self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._pass_on)
         self._scans = Scans(topology.raft_group_of, self._ask, self._read_own, self._end_scan)
         self._output = Output()
         # Forwarded writes that came, so that one that comes twice is done once.
-        self._taken: dict[tuple[NodeIndex, int], None] = {}
+        self._taken: OrderedDict[tuple[NodeIndex, int], None] = OrderedDict()
         # Answers for peers to which the link is down, and until when they are of use.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
         # When requests that are open are looked through next.
@@ -84,10 +89,10 @@ class CpMode(Mode):
             for number in self._replicas.moving.follow(now, output):
                 self._requests.moved(number, now, output, out)
         self._replicas.take(tick, output, out)
-        if lost := [peer for peer, is_up in tick.links if not is_up]:
-            self._requests.links_lost(lost, now, output, out)
-        if self._unsent and tick.links:
-            self._send_unsent(now, out)
+        if tick.links:
+            self._follow_links(tick, out)
+        if tick.links or tick.is_renewed or tick.append_failed:
+            self._reads.sweep(now, out, everything=True)
         for peer, frame in tick.frames:
             try:
                 self._take_frame(peer, frame, now, out)
@@ -102,15 +107,16 @@ class CpMode(Mode):
             self._hand_over(now)
         if now >= self._sweep_at:
             self._sweep_at = now + _SWEEP_SECONDS
+            self._reads.sweep(now, out)
             self._requests.sweep(now, output, out)
         self._finish(now, out)
         out.wake(self._replicas.look_at)
-        if self._requests.open or tick.is_stopping:
+        if self._requests.open or self._calls.pending or tick.is_stopping:
             out.wake(self._sweep_at)
 
     def jobs(self) -> Mapping[str, float]:
-        """Return the job that gives an idle node the time."""
-        return {_TIME_JOB: 1.0}
+        """Return the job that gives a node the time that nothing else has stepped yet."""
+        return {_TIME_JOB: 5.0}
 
     def pending(self) -> int:
         """Return the number of client operations in flight.
@@ -164,14 +170,24 @@ class CpMode(Mode):
         """This node's replicas, by their groups' numbers."""
         return self._replicas.groups
 
+    def _follow_links(self, tick: Tick, out: Effects) -> None:
+        if lost := [peer for peer, is_up in tick.links if not is_up]:
+            # They may come back with another version.
+            self._reads.able &= ~mask_of(lost)
+            self._requests.links_lost(lost, tick.now, self._output, out)
+        self._send_unsent(tick.now, out)
+
     def _finish(self, now: float, out: Effects) -> None:
         """Do what the groups want until nothing is left: applying answers writes, and a read may follow another one."""
         output, requests = self._output, self._requests
+        if self._reads.confirmed:
+            self._reads.finish(now, output, out)
         requests.propose(now, output, out)
         while True:
             unconfirmed, requests.unconfirmed = requests.unconfirmed, {}
-            for number in [each for each in unconfirmed if each in self._replicas.groups]:
-                self._replicas.groups[number].tick(now, output)
+            for number in unconfirmed:
+                if number in self._replicas.groups:
+                    self._replicas.groups[number].tick(now, output)
             self._replicas.perform(output, now, out)
             if not output.reads and not output.lost_reads:
                 return
@@ -184,11 +200,16 @@ class CpMode(Mode):
     def _take_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         head = unpack_head(frame)
         if head.kind in _OF_GROUPS:
+            self._reads.able |= (head.flags & frames.KNOWS_READ_INDEX) << peer
             self._replicas.heard(peer, head, frame, now, self._output)
+        elif head.kind == frames.READ_INDEX:
+            self._reads.serve(peer, head.batch, frame[HEAD_BYTES:], out)
+        elif head.kind == frames.READ_INDEX_ANSWER:
+            self._reads.answered(peer, head, frame[HEAD_BYTES:], now, out)
         elif head.kind in (frames.FORWARD, frames.INCREMENT):
-            self._serve_forward(peer, head.batch, frames.read_forward(frame[HEAD_BYTES:]), now, out)
+            self._serve_forward(peer, head, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif head.kind == frames.FORWARD_ANSWER:
-            self._requests.answered(peer, BatchId(head.batch), frame[HEAD_BYTES:], now, self._output, out)
+            self._requests.answered(peer, head, frame[HEAD_BYTES:], now, self._output, out)
         elif head.kind == frames.SNAPSHOT and head.epoch < self._context.topology.epoch:
             # Its sender may not know of a keyspace yet, and would leave its records out.
             return
@@ -205,17 +226,17 @@ class CpMode(Mode):
         else:
             raise PeerProtocolError(f"no CP frame has kind {head.kind:#x}")
 
-    def _serve_forward(self, peer: NodeIndex, batch: int, asked: Asked, now: float, out: Effects) -> None:
+    def _serve_forward(self, peer: NodeIndex, head: Head, asked: Asked, now: float, out: Effects) -> None:
         if asked.group not in self._replicas.groups:
             # It has moved, and the sender is about to hear where.
-            self._answer_peer(peer, batch, Moved(None, False), 0, now, out)
+            self._answer_peer(peer, head, Moved(None, False), 0, now, out)
             return
-        if (peer, batch) in self._taken:
+        if (peer, head.batch) in self._taken:
             return
-        self._taken[peer, batch] = None
+        self._taken[peer, head.batch] = None
         if len(self._taken) > _MOST_FORWARDS:
-            del self._taken[next(iter(self._taken))]
-        reply = partial(self._answer_peer, peer, batch)
+            self._taken.popitem(last=False)
+        reply = partial(self._answer_peer, peer, head)
         self._requests.begin(asked, reply, now, self._output, out, from_peer=True)
 
     def _give_way(self, now: float, number: int) -> None:
@@ -224,14 +245,15 @@ class CpMode(Mode):
     def _answer_peer(
         self,
         peer: NodeIndex,
-        batch: int,
+        forward: Head,
         answers: Sequence[Answer] | Moved,
         term: int,
         now: float,
         out: Effects,
     ) -> None:
-        head = pack_head(frames.FORWARD_ANSWER, space=0, batch=batch, epoch=self._context.topology.epoch)
-        frame = head + frames.pack_answer(answers, term)
+        flags, payload = frames.pack_answer(answers, term, forward.flags)
+        epoch = self._context.topology.epoch
+        frame = pack_head(frames.FORWARD_ANSWER, space=0, batch=forward.batch, epoch=epoch, flags=flags) + payload
         if self._context.links.reachable() >> peer & 1:
             out.send_peer(peer, frame)
             return
@@ -256,19 +278,29 @@ class CpMode(Mode):
             self._calls.fail(columns, Overloaded("the node has too many operations in flight", details=details), out)
             return
         self._calls.pending += count
+        options = columns.options
+        if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
+            self._reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
+        else:
+            self._pass_on(columns, now, now, out)
+
+    def _pass_on(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
+        """Have operations that came at ``begun`` done by their groups' leaders, unless any replica will do."""
         locator, group_of = self._locators[columns.keyspace], self._context.topology.raft_group_of
         for part, asked in parts(columns, locator, group_of, self._context.limits):
-            reply = partial(self._calls.answer, part, asked.group, now)
-            answers = self._read_own(asked) if columns.options.stale else None
+            reply = partial(self._calls.answer, part, asked.group, begun)
+            answers = self._read_own(asked, now, out) if columns.options.stale else None
             if answers is None:
-                self._ask(asked, reply, now, out)
+                self._requests.begin(asked, reply, now, self._output, out, from_peer=False, waited=now - begun)
             else:
                 reply(answers, 0, now, out)
 
-    def _read_own(self, asked: Asked) -> list[Answer] | None:
+    def _read_own(self, asked: Asked, now: float, out: Effects) -> list[Answer] | None:
         """Answer a stale read from this node's data, if it takes part in the group and can read them."""
-        if self._replicas.serving(asked.group) is None or not self._replicas.is_voter(asked.group):
+        group = self._replicas.serving(asked.group)
+        if group is None or not self._replicas.is_voter(asked.group):
             return None
+        self._replicas.apply(group, now, self._output, out)
         answers, _ = read_here(self._context.engine, asked, self._replicas.wall_ms)
         return None if isinstance(answers[0], Corrupt) else answers
 
@@ -290,10 +322,11 @@ class CpMode(Mode):
         else:
             out.fail(scan.call, error)
 
-    def _applied(
-        self, group: int, index: int, term: int, outcomes: list[int | ClientError], now: float, out: Effects
-    ) -> None:
-        self._requests.applied(group, index, term, outcomes, now, out)
+    def _committed(self, group: Group, now: float, out: Effects) -> bool:
+        return self._requests.committed(group, now, out)
+
+    def _applied(self, group: Group, first: int, outcomes: Sequence[list[Outcome]], now: float, out: Effects) -> None:
+        self._requests.applied(group, first, outcomes, now, out)
 
     def _hand_over(self, now: float) -> None:
         if self._stop_by is None:

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from math import inf
 from random import Random
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Append, Heartbeat, HeartbeatAnswer, Outgoing, Output, TakeOver
-from kvbus.core.commit_waiters import CommitWaiters
+from kvbus.consensus.messages import Append, AppendAnswer, Output, TakeOver
 from kvbus.core.periods import next_period
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
-from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
+from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus.wire.raft_frames import (
-    pack_beat_answers,
-    pack_beats,
-    pack_message,
     unpack_beat_answers,
     unpack_beats,
     unpack_message,
@@ -35,26 +30,29 @@ from kvbus_modes.cp.expiry import Expiry
 from kvbus_modes.cp.leaderships import Leaderships
 from kvbus_modes.cp.log_budget import keep_within_budget
 from kvbus_modes.cp.moving import Moving
-from kvbus_modes.cp.snapshots import Snapshots, send_if_durable
+from kvbus_modes.cp.outbox import Outbox
+from kvbus_modes.cp.snapshots import Snapshots
 
 TIMING = Timing()
 _LOSS_BITS = 16
 """Of a learner's number: how often it has lost its votes since the node started."""
-_APPLIED_TOGETHER = 64
-"""So many entries a follower applies at once; fewer wait for its next look at the groups, as no client waits for it."""
-OnApplied = Callable[[int, int, int, list[Outcome], float, Effects], None]
-"""Told of each applied entry: its group, index and term, what came of it, and the time."""
+_TOGETHER_BYTES = 32 << 10
+"""So much is applied at once; less waits for the next look at the groups, unless a client waits for it."""
+OnCommitted = Callable[[Group, float, Effects], bool]
+"""Told of a group that is led here and has entries to apply; says whether writes wait for that."""
+OnApplied = Callable[[Group, int, Sequence[list[Outcome]], float, Effects], None]
+"""Told of applied entries: the first one's index, what came of each, and the time."""
 
 
 class Replicas:
     """All groups that this node is a member of, by number: that of their first partition."""
 
-    def __init__(self, context: ModeContext, on_applied: OnApplied) -> None:
+    def __init__(self, context: ModeContext, on_committed: OnCommitted, on_applied: OnApplied) -> None:
         self._me = context.me
         self.engine = context.engine
         self._links = context.links
-        self._on_applied = on_applied
-        self._waiters = CommitWaiters(context.engine)
+        self._on_committed, self._on_applied = on_committed, on_applied
+        self._outbox = Outbox(context.engine, context.topology)
         log = context.engine.raft_log
         self._log = log
         # The replicas that may have forgotten what they have promised, and of which the log is yet to say so.
@@ -112,8 +110,9 @@ class Replicas:
     def take(self, tick: Tick, output: Output, out: Effects) -> None:
         """Take what the disk, the links and the time have brought."""
         self.wall_ms = tick.wall_ms
-        self._waiters.take(tick, out)
-        self.snapshots.committed(tick, out)
+        if tick.persisted is not None or tick.append_failed:
+            self._outbox.waiters.take(tick, out)
+            self.snapshots.committed(tick, out)
         if tick.append_failed:
             if self._noted is not None:
                 self._forgetful, self._noted = dict.fromkeys(self.groups), None
@@ -189,13 +188,16 @@ class Replicas:
         if not topology.state.least <= head.epoch <= topology.epoch:
             return
         if head.kind == frames.RAFT:
-            message = unpack_message(payload)
-            group = self.groups.get(head.space) if self._has_place(peer, head.space, head.epoch) else None
-            if group is not None and isinstance(message, Append) and not self._takes(group, message):
+            message, number = unpack_message(payload), head.space
+            group = self.groups.get(number)
+            if group is None or not self._has_place(peer, number, head.epoch):
                 return
-            if group is not None and not (isinstance(message, TakeOver) and head.space in self._held_up):
+            if type(message) is Append and not self._takes(group, message):
+                return
+            if type(message) is not TakeOver or number not in self._held_up:
                 group.step(peer, message, now, output)
-                self.changed(head.space)
+                if type(message) is not AppendAnswer or group.lead is None:
+                    self.changed(number)
             return
         found = unpack_beats(payload) if head.kind == frames.BEATS else unpack_beat_answers(payload)
         for number, message in found:
@@ -225,56 +227,49 @@ class Replicas:
         return True
 
     def perform(self, output: Output, now: float, out: Effects) -> None:
-        """Apply what can be, then send what the groups have to say."""
+        """Apply what is due, then send what the groups have to say.
+
+        Many entries at once cost little more than one, and share a sync. Clients that watch keys here wait for each.
+        """
+        is_due = now == self._looked_at or self._context.changes.is_on
         while output.advanced:
             advanced, output.advanced = output.advanced, {}
-            for number in [each for each in advanced if self._is_to_apply(each, now)]:
-                try:
-                    self._apply(number, now, out)
-                except (ReadOnly, CorruptionError):
-                    # The group's next tick has it tried again.
-                    self._held_up[number] = None
-                    self.leaderships.give_way(number, now, output)
-                else:
-                    self._held_up.pop(number, None)
-                    self.groups[number].applied(output)
-        beats: dict[NodeIndex, list[tuple[int, Heartbeat]]] = {}
-        answers: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatAnswer]]] = {}
-        durable = self.engine.durable_lsn
-        for each in output.messages:
-            message = each.message
-            if isinstance(message, Heartbeat):
-                beats.setdefault(each.peer, []).append((each.group, message))
-            elif isinstance(message, HeartbeatAnswer):
-                after = each.after if each.after > durable else Lsn(0)
-                answers.setdefault((each.peer, after), []).append((each.group, message))
-            else:
-                self._send(each, pack_message(message), frames.RAFT, durable, out)
-        for peer, sent in beats.items():
-            out.send_peer(peer, self._head(frames.BEATS, 0) + pack_beats(sent))
-        for (peer, after), given in answers.items():
-            about = Outgoing(0, peer, given[0][1], after)
-            self._send(about, pack_beat_answers(given), frames.BEAT_ANSWERS, durable, out)
-        output.messages.clear()
+            for number in advanced:
+                if (group := self.groups.get(number)) is None:
+                    continue
+                # An only replica goes on reading when its disk is full, and could not apply anything then.
+                is_awaited = group.lead is not None and (
+                    not group.lead.followers or self._on_committed(group, now, out)
+                )
+                if is_awaited or group.confirmed or is_due or group.log.fresh_bytes >= _TOGETHER_BYTES:
+                    self.apply(group, now, output, out)
+                elif self._soon < self.look_at:
+                    self.look_at = self._soon
+        if output.messages:
+            self._outbox.send(output.messages, out)
+            output.messages.clear()
         if output.lacking:
             self.snapshots.send(output.lacking, now, out)
             output.lacking.clear()
-        if self.engine.applied_lsn > durable:
+        if self.engine.applied_lsn > self.engine.durable_lsn:
             out.commit = True
 
-    def _is_to_apply(self, number: int, now: float) -> bool:
-        """Say whether to apply a group's entries now: for a follower, many at once cost little more than one.
-
-        Clients that watch keys here wait for each.
-        """
-        group = self.groups.get(number)
-        if group is None:
-            return False
-        may_wait = group.lead is None and now != self._looked_at and not self._context.changes.is_on
-        if may_wait and group.applicable - group.log.applied < _APPLIED_TOGETHER:
-            self.look_at = min(self.look_at, self._soon)
-            return False
-        return True
+    def apply(self, group: Group, now: float, output: Output, out: Effects) -> None:
+        """Do what has been committed, and tell of it."""
+        number, first = group.number, group.log.applied + 1
+        if first > group.applicable:
+            return
+        try:
+            applied = self._store(number, group.log, group.applicable)
+        except (ReadOnly, CorruptionError):
+            # The group's next tick has it tried again.
+            self._held_up[number] = None
+            self.leaderships.give_way(number, now, output)
+            return
+        self._held_up.pop(number, None)
+        group.log.fresh_bytes = 0
+        self._on_applied(group, first, applied.outcomes, now, out)
+        group.applied(output)
 
     def changed(self, number: int) -> None:
         """Take note that a group may have written to the log."""
@@ -284,7 +279,7 @@ class Replicas:
 
     def serving(self, number: int) -> Group | None:
         """Return this node's replica of a group, if it has one with data."""
-        return None if self.leaderships.is_witness else self.groups.get(number)
+        return None if self._context.topology.witnesses >> self._me & 1 else self.groups.get(number)
 
     def is_voter(self, number: int) -> bool:
         """Say whether this node has a replica of the group that has forgotten nothing."""
@@ -300,14 +295,14 @@ class Replicas:
             return
         led = [number for number, group in self.groups.items() if group.takes_proposals(now)]
         number, keys = self._expiry.look(led, self.wall_ms)
-        entry = removal(keys, self.wall_ms)
+        entry = removal
         if not keys:
             number, keys = self._receipts.old(led, self.wall_ms)
-            entry = deletion(keys, self.wall_ms)
+            entry = deletion
         if keys:
             # On a full disk they stay until the next look.
             with suppress(ReadOnly):
-                self.groups[number].propose([entry], output)
+                self.groups[number].propose([entry(keys, self.wall_ms)], output)
                 self.changed(number)
 
     def leading(self) -> int:
@@ -328,13 +323,6 @@ class Replicas:
         """Return of how many groups this node knows no leader."""
         return sum(group.leader is None for group in self.groups.values())
 
-    def _apply(self, number: int, now: float, out: Effects) -> None:
-        """Do what has been committed, and tell of it."""
-        log, first = self.groups[number].log, self.groups[number].log.applied + 1
-        applied = self._store(number, log, self.groups[number].applicable)
-        for index, outcomes in enumerate(applied.outcomes, first):
-            self._on_applied(number, index, log.term_at(index), outcomes, now, out)
-
     def _store(self, number: int, log: GroupLog, last: int) -> Applied:
         """Have the data hold what a log's entries do, up to ``last``."""
         first = log.applied + 1
@@ -349,13 +337,3 @@ class Replicas:
         if removed := applied.removed:
             self.engine.purge(removed)
         return applied
-
-    def _send(self, each: Outgoing, payload: bytes, kind: int, durable: Lsn, out: Effects) -> None:
-        frame = self._head(kind, each.group) + payload
-        if each.after <= durable:
-            out.send_peer(each.peer, frame)
-        else:
-            self._waiters.when_durable(each.after, partial(send_if_durable, each.peer, frame))
-
-    def _head(self, kind: int, group: int) -> bytes:
-        return pack_head(kind, space=group, batch=0, epoch=self._context.topology.epoch)

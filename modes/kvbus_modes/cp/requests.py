@@ -4,7 +4,7 @@
 phase        ends when
 ===========  =====================================================================================================
 waiting      a leader is known; or refused, definitely, once none was heard of for three election timeouts
-proposed     its entry is applied here; or its outcome is unknown: ``timeout``
+proposed     its entry is committed, and applied here if the outcome hangs on that; or that is unknown: ``timeout``
 reading      a majority has confirmed the leader after the read had come
 forwarded    the leader answers; one that leads no more sends it back, and it waits again. Where a node cannot reach the
              leader, another member passes it on
@@ -15,9 +15,9 @@ Nobody repeats a write whose outcome is unknown.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from enum import Enum
 from itertools import count
 from typing import cast
 
@@ -28,64 +28,17 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
-from kvbus.wire.peer_frames import pack_head
+from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.counters import Ahead, Numbers, increments
-from kvbus_modes.cp.entries import Change, Outcome, removal
+from kvbus_modes.cp.entries import Outcome, removal
 from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.proposals import Proposal, proposed
 from kvbus_modes.cp.reading import read_here
 from kvbus_modes.cp.replicas import TIMING, Replicas
+from kvbus_modes.cp.request import Phase, Reply, Request
 
 HOPELESS_SECONDS = 3 * TIMING.election
 _RETRY_SECONDS = 0.02
-
-Reply = Callable[[Sequence[Answer] | Moved, int, float, Effects], None]
-"""Given the answers and the leader's term; ``Moved`` only where the request came from a peer."""
-
-
-class Phase(Enum):
-    """Where a request is."""
-
-    WAITING = "waiting"
-    PROPOSED = "proposed"
-    READING = "reading"
-    FORWARDED = "forwarded"
-
-
-class Request:
-    """Operations on different keys of one Raft group. ``refused`` are the owners (bits) that know of no leader."""
-
-    __slots__ = (
-        "answers",
-        "asked",
-        "deadline",
-        "is_from_peer",
-        "number",
-        "peer",
-        "phase",
-        "refused",
-        "reply",
-        "retry_at",
-    )
-
-    def __init__(self, number: int, asked: Asked, deadline: float, reply: Reply, is_from_peer: bool) -> None:
-        self.number = number
-        self.asked = asked
-        self.deadline = deadline
-        self.reply = reply
-        self.is_from_peer = is_from_peer
-        self.phase = Phase.WAITING
-        # Of a read that waits for the removal of what has expired, and of increments: what they come to if their entry
-        # is applied.
-        self.answers: list[Answer] | None = None
-        self.peer: NodeIndex | None = None
-        self.refused = 0
-        self.retry_at = 0.0
-
-    @property
-    def is_write(self) -> bool:
-        """Whether it must not be done twice."""
-        return self.asked.kind in ("put", "incr")
 
 
 class Requests:
@@ -99,8 +52,9 @@ class Requests:
         self._new_batch = new_batch
         self._numbers = count(1)
         self.open: dict[int, Request] = {}
-        self._proposed: dict[tuple[int, int], tuple[int, Request]] = {}
-        self._forwarded: dict[BatchId, Request] = {}
+        # By group and index.
+        self._proposed: defaultdict[int, dict[int, Proposal]] = defaultdict(dict)
+        self._forwarded: dict[int, Request] = {}
         # By group, the writes of this tick: together they cost its log and its replicas as much as one.
         self._writes: dict[int, list[Request]] = {}
         # The groups with reads for which the leader has not asked the others yet.
@@ -108,29 +62,66 @@ class Requests:
         # Who led a group of others when it was last asked for.
         self._hints: dict[int, int] = {}
 
-    def begin(self, asked: Asked, reply: Reply, now: float, output: Output, out: Effects, *, from_peer: bool) -> None:
-        """Take operations; ``reply`` is called exactly once."""
+    def begin(
+        self,
+        asked: Asked,
+        reply: Reply,
+        now: float,
+        output: Output,
+        out: Effects,
+        *,
+        from_peer: bool,
+        waited: float = 0.0,
+    ) -> None:
+        """Take operations that have ``waited`` so many seconds of their time; ``reply`` is called exactly once."""
         number = next(self._numbers)
-        request = Request(number, asked, now + asked.deadline_ms / 1000, reply, from_peer)
+        request = Request(number, asked, now - waited + asked.deadline_ms / 1000, reply, from_peer)
         self.open[number] = request
         self._dispatch(request, now, output, out)
 
-    def applied(self, number: int, index: int, term: int, outcomes: list[Outcome], now: float, out: Effects) -> None:
-        """Answer the request whose entry was applied; another leader's entry may have taken its place."""
-        proposed = self._proposed.pop((number, index), None)
-        if proposed is None or proposed[1].number not in self.open:
-            return
-        if (read := proposed[1]).answers is not None:
-            if proposed[0] == term:
-                self._settle(read, read.answers, term, now, out)
+    def committed(self, group: Group, now: float, out: Effects) -> bool:
+        """Answer writes whose outcome is known without applying them; say whether others wait for that."""
+        proposals, applicable = self._proposed[group.number], group.applicable
+        for index in sorted(proposals):
+            if index > applicable:
+                break
+            proposal = proposals[index]
+            if proposal.is_blind and group.lead is not None and proposal.term == group.lead.term:
+                one: list[Answer] = [(index, [])]
+                for request in proposal.requests:
+                    if request.number in self.open:
+                        self._settle(request, one * len(request.asked.keys), proposal.term, now, out)
+            elif index > group.log.applied:
+                return True
+            del proposals[index]
+        return False
+
+    def applied(self, group: Group, first: int, outcomes: Sequence[list[Outcome]], now: float, out: Effects) -> None:
+        """Answer the requests whose entries were applied, from ``first`` on."""
+        if proposals := self._proposed[group.number]:
+            for index, found in enumerate(outcomes, first):
+                if (proposal := proposals.pop(index, None)) is not None:
+                    self._conclude(proposal, group.log.term_at(index), found, now, out)
+
+    def _conclude(self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects) -> None:
+        """Answer by an entry of ``term``: another leader's may have taken the proposed one's place."""
+        end = 0
+        for request in proposal.requests:
+            begin, end = end, end + len(request.asked.keys)
+            if request.number not in self.open:
+                continue
+            if proposal.term == term:
+                own: list[Answer] = [
+                    each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
+                ]
+                self._settle(request, request.answers or own, term, now, out)
+            elif request.answers is not None:
+                request.phase, request.retry_at, request.answers = Phase.WAITING, now, None
             else:
-                read.phase, read.retry_at, read.answers = Phase.WAITING, now, None
-        elif proposed[0] == term:
-            answers: list[Answer] = [each if isinstance(each, ClientError) else (each, []) for each in outcomes]
-            self._settle(proposed[1], answers, term, now, out)
-        else:
-            message = "another node took the lead before the write was agreed on, and nothing was written; try again"
-            self._fail(proposed[1], NoQuorum(message), now, out)
+                message = (
+                    "another node took the lead before the write was agreed on, and nothing was written; try again"
+                )
+                self._fail(request, NoQuorum(message), now, out)
 
     def read(self, request: Request, now: float, output: Output, out: Effects) -> None:
         """Answer a read from what is applied here; what has expired is removed before."""
@@ -149,7 +140,7 @@ class Requests:
                 index = group.propose([removal(expired, self._replicas.wall_ms)], output)
                 self._replicas.changed(number)
                 request.phase, request.answers = Phase.PROPOSED, answers
-                self._proposed[number, index] = group.log.term, request
+                self._proposed[number][index] = Proposal(group.log.term, [request])
                 return
         self._settle(request, answers, group.log.term, now, out)
 
@@ -159,19 +150,17 @@ class Requests:
             if request.number in self.open:
                 self._dispatch(request, now, output, out)
 
-    def answered(
-        self, peer: NodeIndex, batch: BatchId, payload: bytes, now: float, output: Output, out: Effects
-    ) -> None:
+    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, output: Output, out: Effects) -> None:
         """Take the leader's answer, or that it is none.
 
         Raises:
             PeerProtocolError: the answer is not one to what was asked.
         """
-        request = self._forwarded.get(batch)
+        request = self._forwarded.get(head.batch)
         if request is None or request.peer != peer:
             return
-        found = frames.read_answer(payload, len(request.asked.keys))
-        del self._forwarded[batch]
+        found = frames.read_answer(payload, len(request.asked.keys), head.flags)
+        del self._forwarded[head.batch]
         self._links.settled(peer)
         if request.number not in self.open:
             return
@@ -270,7 +259,7 @@ class Requests:
 
     def _append(self, group: Group, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
         try:
-            entries, numbers = self._entries(group, requests)
+            entries, proposals = proposed(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
             first = group.propose(entries, output)
         except CorruptionError as error:
             for request in requests:
@@ -286,31 +275,9 @@ class Requests:
                     self._send_back(request, None, now, out)
             return
         self._replicas.changed(group.number)
-        for index, request in enumerate(requests, first):
-            request.phase = Phase.PROPOSED
-            self._proposed[group.number, index] = group.log.term, request
-            if request.number in numbers:
-                found = numbers[request.number]
-                request.answers = [each if isinstance(each, ClientError) else (index, [each]) for each in found]
-
-    def _entries(self, group: Group, requests: Sequence[Request]) -> tuple[list[bytes], dict[int, Numbers]]:
-        """Return an entry for each request, and by their numbers what increments come to."""
-        time_ms = self._replicas.wall_ms
-        if not any(request.asked.kind == "incr" for request in requests):
-            return [_entry(request.asked, time_ms) for request in requests], {}
-        log = group.log
-        unapplied = log.entries(log.applied + 1, log.last)
-        ahead = Ahead(unapplied, log.applied + 1, self._replicas.engine.multi_get)
-        entries: list[bytes] = []
-        numbers: dict[int, Numbers] = {}
+        self._proposed[group.number].update(enumerate(proposals, first))
         for request in requests:
-            if request.asked.kind == "incr":
-                change, numbers[request.number] = increments(request.asked, ahead, time_ms)
-                entries.append(change.encode())
-            else:
-                entries.append(_entry(request.asked, time_ms))
-            ahead.add(entries[-1:])
-        return entries, numbers
+            request.phase = Phase.PROPOSED
 
     def _send_back(self, request: Request, leader: NodeIndex | None, now: float, out: Effects) -> None:
         self._finish(request)
@@ -335,8 +302,8 @@ class Requests:
         left_ms = max(1, int((request.deadline - now) * 1000))
         # Members of an earlier version would take an increment for something else.
         kind = frames.INCREMENT if request.asked.kind == "incr" else frames.FORWARD
-        head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch)
-        out.send_peer(peer, head + request.asked._replace(deadline_ms=left_ms, relays=relays).encode())
+        head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
+        out.send_peer(peer, head + request.asked.encode(left_ms, relays))
         self._links.sent(peer, now)
 
     def _is_hopeless(self, number: int, now: float) -> bool:
@@ -362,11 +329,6 @@ class Requests:
 
     def _finish(self, request: Request) -> None:
         del self.open[request.number]
-
-
-def _entry(asked: Asked, time_ms: int) -> bytes:
-    expires_at_ms = time_ms + asked.ttl_ms if asked.ttl_ms else 0
-    return Change(asked.keys, asked.values, asked.expected, time_ms, expires_at_ms).encode()
 
 
 def _unknown(cause: str) -> RequestTimeout:

@@ -21,7 +21,7 @@ _OWN_PARTITIONS = 64
 """How many partitions a node reads in one go from its own data: it answers nobody else meanwhile."""
 
 Ask = Callable[[Asked, Callable[[Sequence[Answer] | Moved, int, float, Effects], None], float, Effects], None]
-ReadOwn = Callable[[Asked], Sequence[Answer] | None]
+ReadOwn = Callable[[Asked, float, Effects], Sequence[Answer] | None]
 End = Callable[[ScanRequest, ClientError | None, float, float, Effects], None]
 
 
@@ -74,7 +74,7 @@ class Scans:
         """Read from ``place`` on, until a leader has to be asked or the page is complete."""
         for _ in range(_OWN_PARTITIONS):
             asked = self._asked(page, place, now)
-            answers = self._read_own(asked) if page.request.options.stale else None
+            answers = self._read_own(asked, now, out) if page.request.options.stale else None
             if answers is None:
                 self._ask(asked, partial(self._answered, page, place), now, out)
                 return
