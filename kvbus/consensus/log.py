@@ -36,6 +36,8 @@ class GroupLog:
         self.learner = 0
         # What was appended since somebody last set this to 0.
         self.fresh_bytes = 0
+        # By node that copies this replica, how far it is: without what follows it would need snapshot after snapshot.
+        self.copied_up_to: dict[NodeIndex, int] = {}
         self.reload()
 
     def reload(self) -> None:
@@ -248,7 +250,7 @@ class GroupLog:
     def let_go(self, dispensable: int) -> None:
         """Keep no entries up to ``dispensable``, which no replica needs: many at a time, or large ones."""
         enough = self.first + (_TRIMMED_ENTRIES if self.size_bytes < _TRIMMED_BYTES else 0)
-        if dispensable >= enough and (index := min(dispensable, self.applied)) >= enough:
+        if dispensable >= enough and (index := min(dispensable, self.applied, *self.copied_up_to.values())) >= enough:
             # A full disk has no room for the note; the entries can stay.
             with suppress(ReadOnly):
                 self.trim(index)

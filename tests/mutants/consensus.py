@@ -153,10 +153,10 @@ MUTANTS = [
         "cp-reads-unconfirmed", "a deposed leader answers reads", reads_unconfirmed,
         test="tests/sim/test_cp_campaign.py::test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value",
     ),
-    Mutant("cp-follower-reads-behind", "a follower reads before it has applied", follower_reads_behind, _PROMISES, "cp"),
+    Mutant("cp-follower-reads-behind", "a follower reads too soon", follower_reads_behind, _PROMISES, "cp"),
     Mutant(
         "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
-        test="tests/sim/test_cp_short_ways.py::test_no_read_is_confirmed_by_one_that_is_in_a_later_term_or_may_have_been",
+        test="tests/sim/test_cp_short_ways.py::test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term",
     ),
     Mutant("cp-one-copy-is-enough", "the leader's copy commits an entry", one_copy_is_enough, _REPLACED, "cp"),
     Mutant("cp-cas-unchecked", "a cas does not look at the revision", cas_unchecked, _PROMISES, "cp"),

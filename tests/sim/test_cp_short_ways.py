@@ -51,7 +51,7 @@ def test_a_follower_that_lacks_the_last_entry_has_the_leader_read() -> None:
 
 
 @pytest.mark.parametrize("doubt", ["term", "learner"])
-def test_no_read_is_confirmed_by_one_that_is_in_a_later_term_or_may_have_been(doubt: str) -> None:
+def test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term(doubt: str) -> None:
     world, (leader, asked, away) = one_group()
     world.network.silence(away, leader, asked)
     log = group_at(world, asked).log

@@ -43,6 +43,8 @@ KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, 
 """How peer frames begin that are about the topology."""
 _TELL_AGAIN_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
+_GATHER_SECONDS = 30.0
+"""So long a move waits for others to get as far: each document holds all members up for some syncs."""
 
 
 class Membership:
@@ -74,6 +76,7 @@ class Membership:
         self._asked: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[Call] = []
         self._own_wish = False
+        self._progress_at = inf
         # When a step is wanted whatever arrives.
         self.due = inf
 
@@ -167,11 +170,11 @@ class Membership:
         if now >= self._tell_at:
             self._tell_at = now + _TELL_AGAIN_SECONDS
             self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
-        if not self._own_wish and (wish := self._own(document)) is not None:
+        if not self._own_wish and (wish := self._own(document, now)) is not None:
             self._own_wish = True
             self._paxos.changes.append(Change(wish, self._fulfilled))
 
-    def _own(self, document: Document) -> Callable[[Document], Document] | None:
+    def _own(self, document: Document, now: float) -> Callable[[Document], Document] | None:
         me, modes, entry = self._me, self._modes.values(), document.entries[self._me]
         if entry.is_gone:
             return None
@@ -181,6 +184,9 @@ class Membership:
         over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
         wanted = changes.wanted(document, me)
         ready = [partition for partition in wanted if all(mode.has_copied(partition) for mode in modes)]
+        self._progress_at = min(self._progress_at, now + _GATHER_SECONDS) if over or ready else inf
+        if now < self._progress_at:
+            over, ready = over if over == begun else [], ready if ready == wanted else []
         if over or ready:
             return partial(changes.progressed, taker=me, over=over, ready=ready)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
@@ -189,7 +195,7 @@ class Membership:
         return None
 
     def _fulfilled(self, outcome: Document | ClientError) -> None:
-        self._own_wish = False
+        self._own_wish, self._progress_at = False, inf
 
     def _tell(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
         frame = telling(self._topology.state)

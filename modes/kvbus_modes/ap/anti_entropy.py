@@ -7,6 +7,7 @@ request         answer
 ``BUCKETS``     of one of them, the buckets that differ, with their keys and fingerprints; whoever has no key there is
                 sent all records instead
 ``WANTED``      empty, after WRITEs of the records asked for
+``CHANGED``     the name of a list of a partition's written keys, begun if there is none; after WRITEs of those on it
 ``EQUAL``       empty: says that all has been compared
 ==============  ===================================================================================================
 
@@ -16,16 +17,18 @@ not the data.
 
 from __future__ import annotations
 
+import itertools
 from array import array
 from collections.abc import Generator, Mapping, Sequence
 from functools import partial
 from typing import TypeAlias
 
 from kvbus.core.columns import pack_full_column
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.merkle import BUCKETS, bucket_of, fingerprint
 from kvbus.core.node import REPAIR_NOW
 from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology.changes import moving
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError
 from kvbus.ports.mode import ModeContext
@@ -70,6 +73,7 @@ class AntiEntropy:
         self._keyspaces = keyspaces
         self._metrics = context.metrics
         self._me = context.me
+        self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         self._far = FarCopies(context.me, context.topology)
         self._shared = self._owned_with_others()
         self.trees = Trees(replica)
@@ -80,6 +84,8 @@ class AntiEntropy:
         # Others hold it, too.
         self._shared.clear()
         self._shared.update(self._owned_with_others())
+        changes, on_their_way = self._replica.changes, {partition for partition, _, _ in moving(self._topology.state)}
+        changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
 
     def _owned_with_others(self) -> dict[NodeIndex, list[int]]:
         """Return for each other member the partitions that it owns together with this node."""
@@ -176,6 +182,11 @@ class AntiEntropy:
             if partition >= self._topology.partitions:
                 raise PeerProtocolError(f"BUCKETS of partition {partition}, which there is not")
             return self._compare_buckets(keyspace, partition, count, sums)
+        if kind == frames.CHANGED:
+            named = frames.read_numbers(frame[HEAD_BYTES:])
+            if len(named) != 1 or named[0] >= self._topology.partitions:
+                raise PeerProtocolError("a CHANGED names one of the partitions")
+            return self._give_changed(keyspace.engine_head(named[0]))
         roots = frames.read_numbers(frame[HEAD_BYTES:])
         if len(roots) != len(self._shared[peer]):
             raise PeerProtocolError(f"{len(roots)} roots of {len(self._shared[peer])} partitions that both own")
@@ -185,7 +196,7 @@ class AntiEntropy:
 
     def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
         is_whole = True
-        for keyspace in self._keyspaces.values():
+        for keyspace in list(self._keyspaces.values()):
             if self._replica.is_filling:
                 yield from self._filling.take_from(peer, keyspace)
             for partition in (yield from self._differing(keyspace, peer)):
@@ -223,7 +234,7 @@ class AntiEntropy:
         return sorted(differing)
 
     def _exchange_one(self, partition: int) -> Work:
-        for keyspace in self._keyspaces.values():
+        for keyspace in list(self._keyspaces.values()):
             yield from self.level(keyspace, partition)
         return b""
 
@@ -237,7 +248,10 @@ class AntiEntropy:
         yield from self.level(keyspace, partition)
 
     def level(self, keyspace: Keyspace, partition: int) -> Step:
-        """Make both copies of one partition equal, a part of its buckets at a time."""
+        """Give each copy of one partition what the other one had at the call, a part of its buckets at a time.
+
+        To go on until they are equal would find no end while the partition is written.
+        """
         head = keyspace.engine_head(partition)
         for _ in range(_MOST_ROUNDS):
             tree = yield from self.trees.tree(head)
@@ -251,6 +265,8 @@ class AntiEntropy:
             yield from self._give(missing)
             if theirs:
                 yield Ask(frames.WANTED, keyspace.space, pack_full_column(list(theirs)))
+            if frames.NO_MORE in buckets:
+                return
         raise UnreadableThere
 
     # ── the one who answers ──
@@ -269,11 +285,19 @@ class AntiEntropy:
         yield from self._filling.pause()
         tree = yield from self.trees.tree(head)
         most = max(1, _ROUND_KEYS * BUCKETS // max(count, tree.keys, 1))
-        buckets = tree.differing(sums)[:most]
+        differing = tree.differing(sums)
+        buckets = differing[:most]
         found: dict[bytes, int] = {}
         if buckets:
             yield from self.trees.read(head, partial(_note, frozenset(buckets), found))
+            if len(differing) <= most:
+                buckets.append(frames.NO_MORE)
         return frames.differing_payload(buckets, list(found), list(found.values()))
+
+    def _give_changed(self, head: bytes) -> Work:
+        name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
+        yield from self._give(sorted(keys))
+        return name
 
     def _hand_off(self, missed: list[bytes]) -> Work:
         # An answer waits until the peer's own link is up, and an acknowledgement before that would be lost.
@@ -289,7 +313,7 @@ class AntiEntropy:
 
     def _give(self, keys: Sequence[bytes]) -> Step:
         """Write this copy's records to the peer, and wait for each frame's acknowledgement."""
-        at = 0
+        at, is_whole = 0, True
         while at < len(keys):
             chosen = list(keys[at : at + _WRITE_KEYS])
             records = that_fit(self._replica.present(chosen))
@@ -302,6 +326,9 @@ class AntiEntropy:
                 if int.from_bytes(refused[:4], "little") == len(there):
                     # Its disk is full, or all these copies are damaged there and being repaired.
                     raise UnreadableThere
+                is_whole = is_whole and not any(refused[:4])
+        if not is_whole:
+            raise UnreadableThere
 
 
 def _note(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:

@@ -40,8 +40,8 @@ class UnreadableThere(Exception):
     """The peer cannot read its copy of what it was asked about, or cannot store what it is sent."""
 
 
-EASY_SECONDS, URGENT_SECONDS = 0.04, 0.008
-"""The pause after a turn, which takes 1 to 2 ms: up to 5 % of a core, or a fifth where copies are known to differ."""
+EASY_SECONDS, URGENT_SECONDS = 0.02, 0.006
+"""The pause after a turn, which takes about 1 ms: up to 5 % of a core, or a fifth where copies are known to differ."""
 _SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 """How often a peer that waits for an answer is told that it is being made, and how long without a word is too long."""
 
@@ -155,8 +155,10 @@ class Background:
         finally:
             out.commit, self.has_written = out.commit or self.has_written, False
         if asked is None or not asked.waits:
-            self._next_turn = now + (URGENT_SECONDS if task.urgent else EASY_SECONDS)
             self._ready.append(task)
+            # What is urgent does not wait longer because others take turns with it.
+            is_urgent = any(each.urgent for each in self._ready)
+            self._next_turn = now + (URGENT_SECONDS if is_urgent else EASY_SECONDS)
         if asked is None:
             return
         task.asked = task.peer if asked.peer is None else asked.peer

@@ -8,7 +8,7 @@ and what is stored where none is.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, repeat
 from operator import itemgetter
 
@@ -19,6 +19,8 @@ _NOTE_BYTES = 200
 """What a note takes in memory beside the record."""
 _MOST_NOTED_BYTES = 16 << 20
 """How much memory the notes may keep; beyond that partitions are read anew."""
+_MOST_LISTED_KEYS = 4096
+"""Of one partition that moves; where more are written, its copies are compared instead."""
 _head_of = itemgetter(slice(ENGINE_HEAD_BYTES))
 
 
@@ -42,6 +44,10 @@ class Changes:
         # Those that have a tree, the one that was begun first in front.
         self.followed: dict[bytes, FollowedTree] = {}
         self.watched: dict[bytes, set[bytes]] = {}
+        # Of partitions that another node copies: a name that no other list has, and the keys written since it began.
+        self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}
+        # Scans that were left in the middle of partitions which have not changed since, and where each goes on.
+        self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
         self.noted: dict[bytes, bytes | None] = {}
         # Not less than what they take: a key that is written again counts again.
         self._noted_bytes = 0
@@ -53,23 +59,38 @@ class Changes:
 
     def note(self, keys: Sequence[bytes], present: Sequence[bytes | None]) -> None:
         """Take note of the records that are ``present`` at ``keys`` and about to be replaced."""
-        self.written.update(map(_head_of, keys))
+        self._change(keys)
         if self.watched:
             for key in keys:
                 self.watched.get(_head_of(key), set()).add(key)
+        if self.listed:
+            self._list(keys)
         if self.followed:
             deque(map(self.noted.setdefault, keys, present), 0)
             self._noted_bytes += sum(map(len, filter(None, present))) + _NOTE_BYTES * len(keys)
             if self._noted_bytes > _MOST_NOTED_BYTES:
                 self._make_room()
 
+    def _list(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            if (found := self.listed.get(_head_of(key))) is not None:
+                found[1].add(key)
+                if len(found[1]) > _MOST_LISTED_KEYS:
+                    del self.listed[_head_of(key)]
+
     def remove(self, records: Mapping[bytes, bytes]) -> None:
         """Take out of the trees what is about to be removed: no scan would meet a note of it."""
-        self.written.update(map(_head_of, records))
+        self._change(records)
         for key, record in records.items():
             counted = self.noted.pop(key, record)
             if self._is_counted(key):
                 self.followed[_head_of(key)].tree.replace(key, counted, None)
+
+    def _change(self, keys: Iterable[bytes]) -> None:
+        heads = set(map(_head_of, keys))
+        self.written |= heads
+        if self.cursors:
+            self.cursors = {head: cursor for head, cursor in self.cursors.items() if head not in heads}
 
     def drop(self, keys: Iterable[bytes]) -> None:
         """Let go of the notes of keys that a tree reaches now: it counts what is stored there."""
@@ -91,6 +112,7 @@ class Changes:
         """Let go of all trees."""
         self.followed.clear()
         self.noted.clear()
+        self.cursors.clear()
         self._noted_bytes = 0
 
     def _is_counted(self, key: bytes) -> bool:

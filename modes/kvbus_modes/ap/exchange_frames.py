@@ -20,7 +20,8 @@ ANSWER = 0x1B
 EQUAL = 0x1C
 COLLECT = 0x1D
 PURGE = 0x1E
-REQUESTS = (ROOTS, BUCKETS, WANTED, EQUAL)
+CHANGED = 0x1F
+REQUESTS = (ROOTS, BUCKETS, WANTED, EQUAL, CHANGED)
 
 URGENT = 1
 """Flag of the requests: the answer is to be made soon, not in what is left of the node's time."""
@@ -28,6 +29,8 @@ IN_WORK = 1
 """Flag of ANSWER: it is still being made."""
 CANNOT_READ = 2
 """Flag of ANSWER: the copy that was asked about is damaged."""
+NO_MORE = BUCKET_COUNT
+"""Behind the buckets that differ: these are all. Earlier versions take it for a bucket without keys."""
 
 _PARTITION_BYTES = 8
 

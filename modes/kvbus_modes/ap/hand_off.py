@@ -6,10 +6,11 @@ removed when all of them have it, but for what was written meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from itertools import islice
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, partition_of_key
+from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
@@ -20,7 +21,7 @@ from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
 from kvbus_modes.ap.replica import Replica
 
 _NAME = "fallback copies"
-_BATCH_KEYS = 256
+_BATCH_KEYS = 128
 _LONGEST_PAUSE_SECONDS = 64.0
 # The first pause is a second.
 _AT_ONCE = 0.0, 0.5
@@ -54,6 +55,8 @@ class HandOff:
         # Whether something has happened since the present look at them began.
         self._is_due = False
         self._now = 0.0
+        # How often the disk has taken changes back.
+        self._taken_back = 0
         # By partition that is written while an owner is away: when all of it is sent again, and the pause before that.
         self._next: dict[bytes, tuple[float, float]] = {}
 
@@ -64,6 +67,7 @@ class HandOff:
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
             if move.giver == self._me and heads[0] not in before:
                 self._takers.update(dict.fromkeys(heads, move.taker))
+        self._takers = {head: taker for head, taker in self._takers.items() if taker in self._owners.get(head, ())}
         self._given = {
             head: self._given.get(head, 0) if before.get(head) == owners else 0
             for head, owners in self._owners.items()
@@ -88,7 +92,12 @@ class HandOff:
             self._given.setdefault(head, 0)
         self._is_due = True
         if self._given and self._me not in self._background.peers(_NAME):
-            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=True)
+            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=not self._takers)
+
+    def look_again(self) -> None:
+        """Take note that the disk has taken changes back: what was removed may be here again."""
+        self._given = dict.fromkeys(self._owners, 0) | self._given
+        self._taken_back += 1
 
     def pending(self) -> int:
         """Return the number of partitions of which copies may wait here for their owners."""
@@ -109,7 +118,7 @@ class HandOff:
 
     def _give_up(self, head: bytes, taker: NodeIndex) -> Generator[Ask | None, bytes, None]:
         """Compare this copy with that of who took it over, and remove it but for what is written meanwhile."""
-        fresh = self._replica.changes.watch(head)
+        fresh, taken_back = self._replica.changes.watch(head), self._taken_back
         try:
             space, partition = head[:4], partition_of_key(head)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
@@ -125,9 +134,29 @@ class HandOff:
                 self._background.has_written = True
                 start = pairs[-1][0] + b"\0"
                 yield None
+            yield from self._send_rest(head, fresh)
         finally:
             self._replica.changes.watched.pop(head, None)
         self._takers.pop(head, None)
+        if not fresh and taken_back == self._taken_back:
+            # To look for a rest would go through all that was removed, in one turn.
+            self._replica.changes.written.discard(head)
+            self._given.pop(head, None)
+
+    def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[Ask | None, bytes, None]:
+        """Send all owners the records at the keys in ``fresh``, and take these out of it and of this copy."""
+        while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
+            chosen = sorted(fresh)[:_BATCH_KEYS]
+            found = dict(zip(chosen, that_fit(self._replica.multi_get(chosen)), strict=False))
+            fresh.difference_update(found)
+            keys, records = [key for key in found if found[key]], list(filter(None, found.values()))
+            if keys:
+                yield from _write(keys, records, owners)
+            if self._owners.get(head) != owners:
+                fresh.update(found)
+                return
+            self._replica.forget(keys, records)
+            self._background.has_written = True
 
     def _hand_over(self, head: bytes) -> Generator[Ask | None, bytes, None]:
         """Send one partition's records to the owners that lack them; remove them when none does.
@@ -136,14 +165,14 @@ class HandOff:
         after pauses that double.
         """
         taker = self._takers.get(head)
-        if taker is not None and taker in self._owners[head]:
+        if taker is not None:
             move = self._topology.state.moves.get(partition_of_key(head))
             if move is not None and move.giver == self._me:
                 # It still compares with this copy, and would send back what is removed here.
                 return
             yield from self._give_up(head, taker)
         if head not in self._given:
-            # It has come back to this node meanwhile, or is to.
+            # Nothing is left; or it has come back to this node meanwhile, or is to.
             return
         owners = self._owners[head]
         if head in self._replica.changes.written and self._now >= self._next.get(head, _AT_ONCE)[0]:
@@ -160,10 +189,7 @@ class HandOff:
             is_empty = False
             records = [record for record in that_fit([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]
-            for owner in receivers:
-                refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), owner)
-                if any(refused[:4]):
-                    raise UnreadableThere
+            yield from _write(keys, records, receivers)
             self._metrics.hint_replays_total += len(keys) * len(receivers)
             if self._owners.get(head) != owners:
                 # It has moved meanwhile, perhaps to this node.
@@ -186,3 +212,10 @@ class HandOff:
             # A link that has changed since this began has ended the pauses.
             pause = min(self._next.get(head, _AT_ONCE)[1] * 2, _LONGEST_PAUSE_SECONDS)
             self._next[head] = self._now + pause, pause
+
+
+def _write(keys: list[bytes], records: list[bytes], owners: Sequence[NodeIndex]) -> Generator[Ask, bytes, None]:
+    for owner in owners:
+        refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), owner)
+        if any(refused[:4]):
+            raise UnreadableThere

@@ -4,7 +4,8 @@
 phase           ends when
 ==============  ==================================================================================================
 wanted          all records of an owner are here; it goes on serving, and the topology gets this node as the owner
-taken over      compared once more with the last owner, which counts no more; only what was written since then moves
+taken over      the last owner, which counts no more, has sent what was written since; or, if it has lost its list
+                of that, both copies are compared once more
 ==============  ==================================================================================================
 
 Where the last owner is lost, all others are compared with instead. Both phases begin anew after whatever broke them
@@ -22,7 +23,8 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import giver_of, wanted
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.anti_entropy import AntiEntropy, Step
-from kvbus_modes.ap.background import Background, Work
+from kvbus_modes.ap.background import Ask, Background, Work
+from kvbus_modes.ap.exchange_frames import CHANGED, numbers
 from kvbus_modes.ap.ownership import Ownership
 
 _COPY, _TAKE_OVER = "copy", "take over"
@@ -48,11 +50,15 @@ class Moving:
         self._background = background
         self._anti_entropy = anti_entropy
         self.copied: set[int] = set()
+        # By partition, and by giver and space: the name of its list of all that the copy here may lack.
+        self._lists: dict[int, dict[tuple[NodeIndex, int], bytes]] = {}
         self._heard: dict[int, set[NodeIndex]] = {}
 
     def begin(self, out: Effects) -> None:
         """Go on with whatever is to come here."""
         lacks = self._ownership.lacks
+        # A copy that is not to stay here is removed.
+        self._lists = {each: self._lists.get(each, {}) for each in (*lacks, *wanted(self._topology.state, self._me))}
         self._heard = {partition: self._heard.get(partition, set()) for partition in lacks}
         for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
             self._start(_TAKE_OVER, peer, self._take_over(peer), out)
@@ -83,21 +89,26 @@ class Moving:
     def _copy(self, peer: NodeIndex) -> Work:
         for partition in wanted(self._topology.state, self._me):
             if partition not in self.copied and self._giver(partition) == peer:
-                for keyspace in self._keyspaces.values():
+                lists = self._lists.get(partition, {})
+                for keyspace in list(self._keyspaces.values()):
+                    name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
                     yield from self._anti_entropy.copy(keyspace, partition)
+                    lists[peer, keyspace.space] = name
                 self.copied.add(partition)
         return b""
 
     def _take_over(self, peer: NodeIndex) -> Work:
         for partition in list(self._ownership.lacks):
             if peer in self._sources(partition):
-                yield from self._level(partition)
+                yield from self._get_rest(peer, partition)
                 self._heard.setdefault(partition, set()).add(peer)
                 if partition in self._ownership.lacks and not set(self._sources(partition)) - {peer}:
                     self._ownership.has_taken(partition)
                     self.copied.discard(partition)
         return b""
 
-    def _level(self, partition: int) -> Step:
-        for keyspace in self._keyspaces.values():
-            yield from self._anti_entropy.level(keyspace, partition)
+    def _get_rest(self, peer: NodeIndex, partition: int) -> Step:
+        for keyspace in list(self._keyspaces.values()):
+            name = self._lists.get(partition, {}).get((peer, keyspace.space))
+            if name is None or name != (yield Ask(CHANGED, keyspace.space, numbers([partition]))):
+                yield from self._anti_entropy.level(keyspace, partition)

@@ -6,10 +6,9 @@ A tree may have become wrong behind its back, by a damaged table for instance. S
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from itertools import islice
 from math import inf
 
-from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES
 from kvbus.core.merkle import Tree
 from kvbus.errors import CorruptionError
 from kvbus_modes.ap.changes import FollowedTree
@@ -20,9 +19,9 @@ DAMAGED = (1 << 64) - 1
 """In place of a root: this copy cannot be read."""
 OLD_SECONDS = 6 * 3600.0
 """How old a tree may become."""
-_SLICE_KEYS = 512
-"""How many records are read in one turn: 1 to 2 ms."""
-_FILLING_SLICES = 2
+_SLICE_KEYS = 256
+"""How many records are read in one turn: about a millisecond."""
+_FILLING_SLICES = 4
 """How many times as much it is while this node is filling: its own copy answers no reads, but it still coordinates."""
 _SCAN_WORK = 8
 """What the beginning of a scan costs, in records."""
@@ -49,6 +48,8 @@ class Trees:
         """Let go of trees that are old, the oldest first and not many at a time."""
         self._renewable = min(self._renewable, 0.0) + (now - self._now) * _RENEWED_KEYS_A_SECOND
         self._now = now
+        # One that nobody goes on with would keep tables from being removed.
+        self._changes.cursors.clear()
         followed = self._changes.followed
         while followed and self._renewable > 0:
             head, oldest = next(iter(followed.items()))
@@ -78,7 +79,7 @@ class Trees:
         changes.written.discard(head)
         partition = changes.followed.get(head) or self._begin(head)
         while partition.reached < partition.end:
-            pairs = list(islice(self._replica.scan(partition.reached, partition.end), _SLICE_KEYS))
+            pairs = self._replica.slice(partition.reached, _SLICE_KEYS)
             changes.drop(key for key, _ in pairs)
             partition.tree.add(pairs)
             partition.reached = partition.end if len(pairs) < _SLICE_KEYS else pairs[-1][0] + b"\0"
@@ -96,9 +97,9 @@ class Trees:
         Raises:
             CorruptionError: a part of the copy is damaged.
         """
-        start, end = head, head + AFTER_ALL
+        start = head
         while True:
-            pairs = list(islice(self._replica.scan(start, end), _SLICE_KEYS))
+            pairs = self._replica.slice(start, _SLICE_KEYS)
             take(pairs)
             if self._is_turn_over(len(pairs) + _SCAN_WORK):
                 yield None

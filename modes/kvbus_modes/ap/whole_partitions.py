@@ -17,10 +17,10 @@ from kvbus_modes.ap.background import Ask, UnreadableThere
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
 from kvbus_modes.ap.replica import Replica
 
-_BATCH_KEYS = 512
-"""How many records go in one WRITE: 1 to 2 ms of work for each of the two nodes."""
+_BATCH_KEYS = 256
+"""How many records go in one WRITE: about a millisecond of work for each of the two nodes."""
 _FEW_KEYS = 512
-_BATCHES_UNDER_WAY = 4
+_BATCHES_UNDER_WAY = 8
 """After so many the sender waits for the last one's acknowledgement."""
 
 
@@ -49,8 +49,8 @@ def give(replica: Replica, head: bytes, metrics: Metrics) -> Generator[Ask | Non
         CorruptionError: a part of the copy is damaged.
         UnreadableThere: the peer stores nothing.
     """
-    start, end, turns = head, head + AFTER_ALL, 0
-    while pairs := list(islice(replica.scan(start, end), _BATCH_KEYS)):
+    start, turns = head, 0
+    while pairs := replica.slice(start, _BATCH_KEYS):
         turns += 1
         records = [record for record in that_fit([record for _, record in pairs]) if record is not None]
         keys = [key for key, _ in pairs[: len(records)]]

@@ -11,7 +11,7 @@ from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.entries import expiry_of
 
-_RECORDS = 500
+_RECORDS = 200
 """Read in one turn."""
 
 
@@ -42,6 +42,7 @@ class Expiry:
         if not self._starts or self._group not in self._next:
             due = next((each for each in led if self._next.get(each, 0) <= wall_ms), None)
             if due is None:
+                self._starts = []
                 return 0, []
             self._group, self._starts, self._next[due] = due, list(self._heads(due)), inf
         group, found = self._group, list[bytes]()

@@ -15,7 +15,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import giver_of
+from kvbus.core.topology.changes import giver_of, moving
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
@@ -25,8 +25,8 @@ from kvbus_modes.cp.carry_frames import FINAL, FORGETFUL, LEADS, MORE, Ask, Entr
 from kvbus_modes.cp.snapshots import Sending, Snapshots
 
 _MOST_ENTRIES, _MOST_BYTES = 1024, 1 << 20
-_REMOVED_KEYS = 256
-"""At once: a millisecond or two."""
+_REMOVED_KEYS = 128
+"""At once: about a millisecond."""
 _PATIENCE_SECONDS = 5.0
 """How long a taker may be silent before another one has its turn."""
 
@@ -89,6 +89,7 @@ class Giving:
         if not log.first - 1 <= at <= log.last:
             self._begin_snapshot(peer, number, group, now, out)
             return
+        log.copied_up_to[peer] = at
         entries = log.entries(at + 1, min(log.last, at + _MOST_ENTRIES))
         if sum(map(len, entries)) > _MOST_BYTES:
             entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
@@ -101,8 +102,14 @@ class Giving:
             give_way(number)
 
     def follow(self) -> None:
-        """Let go of replicas whose takers have everything."""
-        moves = self._topology.state.moves
+        """Let go of replicas whose takers have everything, and of entries that were kept for takers."""
+        moves, coming = (
+            self._topology.state.moves,
+            {(number, taker) for number, _, taker in moving(self._topology.state)},
+        )
+        for number, group in self._groups.items():
+            copied = group.log.copied_up_to
+            group.log.copied_up_to = {peer: index for peer, index in copied.items() if (number, peer) in coming}
         for number in list(self.stopped):
             if number not in moves:
                 del self.stopped[number]
@@ -138,7 +145,7 @@ class Giving:
             return True
         if asked.snapshot == sending.place.last and asked.parts == sending.place.part + 1 and not sending.is_last:
             sending.place = sending.place._replace(part=asked.parts)
-            self._payload = b"\1" + sending.next_part()
+            self._payload = b"\1" + sending.next_part(is_small=True)
             return True
         sending.close()
         self._sending = None
@@ -153,7 +160,8 @@ class Giving:
         sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))
         sending.sent_at = now
         self._sending = number, peer, sending
-        self._payload = b"\1" + sending.next_part()
+        group.log.copied_up_to[peer] = sending.place.last
+        self._payload = b"\1" + sending.next_part(is_small=True)
         self._send(peer, number, self._payload, out)
 
     def _send(self, peer: NodeIndex, number: int, payload: bytes, out: Effects) -> None:

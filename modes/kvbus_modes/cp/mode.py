@@ -110,7 +110,7 @@ class CpMode(Mode):
             self._reads.sweep(now, out)
             self._requests.sweep(now, output, out)
         self._finish(now, out)
-        out.wake(self._replicas.look_at)
+        out.wake(min(self._replicas.look_at, self._replicas.chores_at))
         if self._requests.open or self._calls.pending or tick.is_stopping:
             out.wake(self._sweep_at)
 
@@ -222,7 +222,7 @@ class CpMode(Mode):
             self._replicas.moving.giving.answer(peer, head.space, asked, give_way, now, out)
         elif head.kind == frames.CARRIED:
             self._replicas.moving.taking.take(peer, head.space, frame[HEAD_BYTES:], now, out)
-            self._replicas.look_at = min(self._replicas.look_at, self._replicas.moving.taking.due_at())
+            self._replicas.chores_at = min(self._replicas.chores_at, self._replicas.moving.taking.due_at())
         else:
             raise PeerProtocolError(f"no CP frame has kind {head.kind:#x}")
 

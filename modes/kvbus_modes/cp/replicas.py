@@ -36,6 +36,7 @@ from kvbus_modes.cp.snapshots import Snapshots
 TIMING = Timing()
 _LOSS_BITS = 16
 """Of a learner's number: how often it has lost its votes since the node started."""
+_CHORES_SECONDS = 0.03
 _TOGETHER_BYTES = 32 << 10
 """So much is applied at once; less waits for the next look at the groups, unless a client waits for it."""
 OnCommitted = Callable[[Group, float, Effects], bool]
@@ -72,6 +73,8 @@ class Replicas:
         self.look_at = self._looked_at = 0.0
         # When that may be at the earliest; most have nothing to do for longer.
         self._soon = 0.0
+        # When moves and the removal of what has expired go on; while there are none, with the next look.
+        self.chores_at, self._is_moves_turn = inf, False
         self.wall_ms = 0
         self._expiry = Expiry(context.engine, self.snapshots.heads)
         self._receipts = Receipts(context.engine, self.snapshots.heads)
@@ -133,6 +136,8 @@ class Replicas:
             if is_up:
                 for group in self.groups.values():
                     group.reconnected(peer, output)
+        if tick.now >= self.chores_at:
+            self._do_chores(tick.now, output, out)
         if tick.now >= self.look_at:
             self._looked_at = tick.now
             durable, due_at = self.engine.durable_lsn, inf
@@ -141,11 +146,22 @@ class Replicas:
                 if group.log.is_unsynced(durable):
                     self._unsynced[number] = None
             self._has_room = keep_within_budget(group.log for group in self.groups.values())
-            self.moving.look(tick.now, output, out)
             self.leaderships.give_back(tick.now, output)
             self.snapshots.send((), tick.now, out)
-            self._remove_expired(tick.now, output)
-            self._look_again(tick.now, min(due_at, self.moving.taking.due_at()))
+            if self.chores_at == inf:
+                self._do_chores(tick.now, output, out)
+            self._look_again(tick.now, due_at)
+
+    def _do_chores(self, now: float, output: Output, out: Effects) -> None:
+        """Go on with what takes long: in short turns, and apart from the looks at the groups."""
+        are_both_due = self.moving.is_busy and self._expiry.is_looking
+        self._is_moves_turn = not self._is_moves_turn
+        if self._is_moves_turn or not are_both_due:
+            self.moving.look(now, output, out)
+        if not (self._is_moves_turn and are_both_due):
+            self._remove_expired(now, output)
+        self.chores_at = now + _CHORES_SECONDS if self._expiry.is_looking or self.moving.is_busy else inf
+        self.chores_at = min(self.chores_at, self.moving.taking.due_at())
 
     def _look_again(self, now: float, due_at: float) -> None:
         """Choose the time of the next look; the groups have something to do at ``due_at``.
@@ -154,7 +170,7 @@ class Replicas:
         """
         self._soon = next_period(now, TIMING.heartbeat)
         later = next_period(now, TIMING.quiet)
-        is_busy = due_at < later or self._held_up or self._expiry.is_looking or self.moving.is_busy
+        is_busy = due_at < later or self._held_up or self.chores_at < inf
         self.look_at = self._soon if is_busy else later
         if now < due_at:
             self.look_at = min(self.look_at, due_at)

@@ -29,6 +29,7 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 
 _PART_BYTES = 128 << 10
+_SMALL_PART_KEYS = 256
 _PATIENCE = 5.0
 """Seconds for which a leader waits for an answer, or after a failure."""
 
@@ -56,20 +57,20 @@ class Sending:
         self.is_last = False
         self.sent_at = 0.0
 
-    def next_part(self) -> bytes:
-        """Return the payload of what comes next.
+    def next_part(self, *, is_small: bool = False) -> bytes:
+        """Return the payload of what comes next; one that ``is_small`` takes each node about a millisecond.
 
         Raises:
             CorruptionError: the data are damaged there.
         """
         keys: list[bytes] = []
         records: list[bytes] = []
-        size = 0
-        while size < _PART_BYTES and (found := next(self._records, None)):
+        size, most_keys = 0, _SMALL_PART_KEYS if is_small else _PART_BYTES
+        while size < _PART_BYTES and len(keys) < most_keys and (found := next(self._records, None)):
             keys.append(found[0])
             records.append(found[1])
             size += len(found[0]) + len(found[1])
-        self.is_last = size < _PART_BYTES
+        self.is_last = size < _PART_BYTES and len(keys) < most_keys
         rest = _REST.pack(self._index_term, self.is_last)
         return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
 

@@ -1,0 +1,57 @@
+"""Moves come to their end, and take all along, while what moves is written all the time."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from kvbus.consensus import log
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+from kvbus_modes.ap import changes, trees
+from kvbus_modes.cp import snapshots
+
+
+@pytest.fixture(autouse=True)
+def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trees, "_SLICE_KEYS", 16)
+    monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 8)
+    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1)
+
+
+def join_under_writes(mode: str, nodes: int) -> None:
+    spaces = {"default": Keyspace(name="default", mode=mode, n=nodes)}
+    world = World(nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2)
+    world.settle()
+    client, values = world.client("n1"), {b"%d" % number: b"" for number in range(300)}
+    client.put_many(values)
+    world.timeline.run(1)
+    added, end = f"n{nodes + 1}", world.timeline.now + 15
+    world.join(added)
+    for turn in count():
+        fresh = {b"%d" % ((8 * turn + number) % 300): b"%d" % turn for number in range(8)}
+        # An only copy takes no write for a moment.
+        for key, reply in zip(fresh, client.put_many(fresh), strict=True):
+            if isinstance(reply, Exception):
+                values.pop(key, None)
+            else:
+                values[key] = fresh[key]
+        world.timeline.run(0.03)
+        assert world.timeline.now < end
+        taker = world.processes.get(added)
+        if taker and taker.is_up and any(taker.index in owners for owners in taker.node.topology.owners):
+            break
+    world.timeline.run(5, until=lambda: not world.is_moving())
+    found = world.client(added).get_many(values)
+    assert [key for key, got in zip(values, found, strict=True) if values[key] not in getattr(got, "values", [])] == []
+
+
+@pytest.mark.parametrize(("mode", "nodes"), [("ap", 1), ("ap", 3), ("cp", 3)])
+def test_a_node_takes_over_what_is_written_faster_than_it_is_copied(mode: str, nodes: int) -> None:
+    join_under_writes(mode, nodes)
+
+
+def test_copies_are_compared_where_the_giver_has_lost_its_list_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "_MOST_LISTED_KEYS", 2)
+    join_under_writes("ap", 1)
