@@ -1,0 +1,60 @@
+"""``python -m benchmarks.growth``: what clients feel while a fourth node joins, and how fast an emptied one fills."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+from pathlib import Path
+from time import sleep
+from typing import Annotated
+
+import typer
+
+from benchmarks.steady_load import under_load, wait_for, wait_until_quiet, write_all
+from kvbus.local.launch import readiness
+from kvbus.local.temporary import TemporaryCluster
+
+_USUAL_SECONDS = 60
+
+
+def main(
+    mode: Annotated[str, typer.Option(help="ap or cp.")] = "ap",
+    keys: Annotated[int, typer.Option(min=1)] = 1_000_000,
+    refill: Annotated[bool, typer.Option("--refill", help="Empty a node instead of adding one.")] = False,
+) -> None:
+    """Measure and print."""
+    with TemporaryCluster(3, {"default": {"mode": mode}}) as cluster:
+        with cluster.cluster_client(deadline_ms=60_000) as client:
+            write_all(client, keys)
+        wait_until_quiet(cluster)
+        if refill:
+            print(f"an emptied node has {keys:,} keys back after {_refill(cluster):.0f} s")
+        else:
+            _join(cluster, keys)
+        print("most memory of each node, MiB:", *(_peak_mib(node.pid) for node in cluster.nodes.values()))
+
+
+def _join(cluster: TemporaryCluster, keys: int) -> None:
+    measure = partial(under_load, [node.client for node in cluster.nodes.values()], keys)
+    print("before:", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
+    with cluster.client(cluster.add()) as client:
+        print("join:  ", measure(partial(wait_for, "the moves", lambda: not client.stats()["moving_replicas"])))
+    print("after: ", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
+
+
+def _refill(cluster: TemporaryCluster) -> float:
+    node = cluster.nodes["n3"]
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    Path(node.data_dir).mkdir()
+    cluster.launch(node.name)
+    return wait_for("the node's data", lambda: readiness(node.http).get("ready") is True)
+
+
+def _peak_mib(pid: int | None) -> int:
+    status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
+    return int(status.partition("VmHWM:")[2].split()[0]) >> 10
+
+
+if __name__ == "__main__":
+    typer.run(main)

@@ -1,0 +1,124 @@
+"""``python -m benchmarks.sites``: two data centres of three nodes, 80 ms apart; one is lost under load and returns.
+
+``ss`` (iproute2) tells what the connections between them have carried.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Callable, Sequence
+from functools import partial
+from statistics import median
+from time import monotonic, sleep
+from typing import Annotated
+
+import typer
+
+from benchmarks.steady_load import key_of, under_load, value_of, wait_for, wait_until_quiet, write_all
+from kvbus import GetReply
+from kvbus.local.temporary import TemporaryCluster
+from kvbus.sites import Sites
+
+_EAST, _WEST = ("n1", "n2", "n3"), ("n4", "n5", "n6")
+_DELAY_MS = 80
+_SAMPLE_STEP = 401
+_AFTER_SECONDS = 70
+"""Until then all copies have been compared with each other."""
+
+
+def main(
+    keys: Annotated[int, typer.Option(min=1, help="So many change while the data centre is lost.")] = 100_000,
+    away: Annotated[float, typer.Option(min=5, help="For so many seconds.")] = 600,
+) -> None:
+    """Measure and print."""
+    with TemporaryCluster(sites=Sites.of({"east": 3, "west": 3}), delay_ms=_DELAY_MS) as cluster:
+        with cluster.client("n1", deadline_ms=60_000) as client:
+            write_all(client, keys)
+        wait_until_quiet(cluster)
+        _one_at_a_time(cluster, "AP", min(keys, 1000))
+        _lose_west(cluster, keys, away)
+    os.environ["KVBUS_CLUSTER__LEADER_DC"] = "east"
+    sites = Sites.of({"east": 2, "west": 2, "north": "witness"})
+    with TemporaryCluster(keyspaces={"default": {"mode": "cp"}}, sites=sites, delay_ms=_DELAY_MS) as cluster:
+        sleep(10)
+        _one_at_a_time(cluster, "CP", 50)
+
+
+def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
+    def typical_ms(ask: Callable[[int], object]) -> float:
+        times: list[float] = []
+        for number in range(count):
+            begun = monotonic()
+            ask(number)
+            times.append(monotonic() - begun)
+        return median(times) * 1000
+
+    with cluster.client("n1") as client:
+        put = typical_ms(lambda number: client.put(key_of(number), value_of(number, 0)))
+        get = typical_ms(lambda number: client.get(key_of(number)))
+    print(f"{mode}, one after the other: puts p50 {put:.1f} ms, gets p50 {get:.1f} ms", flush=True)
+
+
+def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
+    measure = partial(under_load, [cluster.nodes[name].client for name in _EAST], keys)
+    print("both there:", measure(partial(sleep, 20)), flush=True)
+    before = _crossed(cluster)
+    with cluster.client("n1", deadline_ms=60_000) as client:
+        write_all(client, keys, 1)
+    one_copy = (_crossed(cluster) - before) / len(_WEST)
+    for name in _WEST:
+        cluster.nodes[name].kill()
+    with cluster.client("n1", deadline_ms=60_000) as client:
+        write_all(client, keys, 2)
+    print("west lost: ", measure(partial(sleep, away), 2), flush=True)
+
+    def come_back() -> None:
+        begun = monotonic()
+        for name in _WEST:
+            cluster.launch(name)
+        for name in _WEST:
+            with cluster.client(name, deadline_ms=60_000) as client:
+                client.ping()
+        cluster.separate(*_WEST)
+        wait_for("equal copies", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
+        print(f"no old value in a sample of the west's copies after {monotonic() - begun:.0f} s", flush=True)
+        wait_for("equal copies", lambda: not _stale(cluster, range(keys)))
+        print(f"none in all of them after {monotonic() - begun:.0f} s", flush=True)
+        sleep(max(0.0, begun + _AFTER_SECONDS - monotonic()))
+
+    print("west back: ", measure(come_back, 2), flush=True)
+    print(
+        f"the link has carried {_crossed(cluster) / 1e6:.1f} MB; one copy of as many writes is {one_copy / 1e6:.1f} MB"
+    )
+    print("afterwards:", measure(partial(sleep, 20), 2), flush=True)
+
+
+def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
+    """Say whether a node of the west lacks the last value of one of these keys; reads of one copy repair nothing."""
+    for name in _WEST:
+        with cluster.client(name, deadline_ms=60_000) as client:
+            for first in range(0, len(numbers), 1000):
+                chosen = numbers[first : first + 1000]
+                found = client.get_many(map(key_of, chosen), r=1)
+                if [each.values for each in found if isinstance(each, GetReply)] != [
+                    [value_of(at, 2)] for at in chosen
+                ]:
+                    return True
+    return False
+
+
+def _crossed(cluster: TemporaryCluster) -> int:
+    """Return the bytes that nodes have sent to the other data centre's peer ports on their present connections."""
+    sent = 0
+    for near, far in ((_EAST, _WEST), (_WEST, _EAST)):
+        ports = " or ".join(f"dport = :{cluster.nodes[name].peer.rpartition(':')[2]}" for name in far)
+        told = subprocess.run(["ss", "-tinpHO", ports], capture_output=True, text=True, check=True).stdout
+        pids = {cluster.nodes[name].pid for name in near}
+        sent += sum(int(size) for pid, size in re.findall(r"pid=(\d+).*bytes_acked:(\d+)", told) if int(pid) in pids)
+    return sent
+
+
+if __name__ == "__main__":
+    typer.run(main)

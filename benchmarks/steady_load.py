@@ -1,0 +1,119 @@
+"""Gets and puts at a fixed rate, whatever their answers take, beside whatever else a benchmark does to a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from hashlib import shake_128
+from random import Random
+from statistics import quantiles
+from time import monotonic, sleep
+
+from benchmarks.machine import cpu_seconds
+from benchmarks.measurement import VALUE_BYTES, BenchmarkError
+from kvbus import AsyncClient, Client, ClientError
+from kvbus.local.temporary import TemporaryCluster
+
+RATE = 200
+_PUT_SHARE = 0.1
+_AT_ONCE = 2000
+_LONGEST_SECONDS = 1200.0
+_QUIET_SECONDS, _QUIET_SHARE = 12.0, 0.02
+
+
+def key_of(number: int) -> bytes:
+    """Return one of the keys."""
+    return b"key-%012d" % number
+
+
+def value_of(number: int, generation: int) -> bytes:
+    """Return what a key holds; it cannot be compressed."""
+    return shake_128(b"%d %d" % (number, generation)).digest(VALUE_BYTES)
+
+
+def write_all(client: Client, keys: int, generation: int = 0) -> None:
+    """Write each key once."""
+    for first in range(0, keys, _AT_ONCE):
+        client.put_many({key_of(at): value_of(at, generation) for at in range(first, min(first + _AT_ONCE, keys))})
+
+
+def wait_for(what: str, is_so: Callable[[], bool]) -> float:
+    """Look once a second; return how long it took.
+
+    Raises:
+        BenchmarkError: twenty minutes have passed.
+    """
+    begun = monotonic()
+    while not is_so():
+        if monotonic() > begun + _LONGEST_SECONDS:
+            raise BenchmarkError(f"waited in vain for {what}")
+        sleep(1)
+    return monotonic() - begun
+
+
+def wait_until_quiet(cluster: TemporaryCluster) -> None:
+    """Wait until the nodes have done what writes leave behind."""
+    pids = [node.pid for node in cluster.nodes.values() if node.pid is not None]
+
+    def is_quiet() -> bool:
+        before = cpu_seconds(pids) or 0.0
+        sleep(_QUIET_SECONDS)
+        return (cpu_seconds(pids) or 0.0) - before < _QUIET_SECONDS * _QUIET_SHARE * len(pids)
+
+    wait_for("idle nodes", is_quiet)
+
+
+@dataclass(slots=True)
+class Times:
+    """How long operations took, in ms, and how many failed or found nothing."""
+
+    gets: list[float] = field(default_factory=list[float])
+    puts: list[float] = field(default_factory=list[float])
+    failed: int = 0
+    seconds: float = 0.0
+
+    def __str__(self) -> str:
+        gets, puts = quantiles(self.gets, n=100), quantiles(self.puts, n=100)
+        return (
+            f"{self.seconds:.0f} s, gets p50 {gets[49]:.1f} p99 {gets[98]:.1f} ms, "
+            f"puts p50 {puts[49]:.1f} p99 {puts[98]:.1f} ms, {self.failed} failed"
+        )
+
+
+def under_load(addresses: Sequence[str], keys: int, work: Callable[[], object], generation: int = 0) -> Times:
+    """Do ``work`` while a client asks for random keys; a tenth of its operations are puts."""
+    # A search for cycles in this process would count as the cluster's time.
+    gc.freeze()
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(work)
+        times = asyncio.run(_ask(addresses, keys, generation, done.done))
+        done.result()
+    return times
+
+
+async def _ask(addresses: Sequence[str], keys: int, generation: int, is_over: Callable[[], bool]) -> Times:
+    times, random = Times(), Random()
+
+    async def one(client: AsyncClient) -> None:
+        number, is_put, asked_at = random.randrange(keys), random.random() < _PUT_SHARE, monotonic()
+        try:
+            if is_put:
+                await client.put(key_of(number), value_of(number, generation))
+            elif not (await client.get(key_of(number))).values:
+                times.failed += 1
+        except ClientError:
+            times.failed += 1
+        (times.puts if is_put else times.gets).append((monotonic() - asked_at) * 1000)
+
+    async with AsyncClient(list(addresses)) as client, asyncio.TaskGroup() as tasks:
+        await client.get(key_of(0))
+        due = begun = monotonic()
+        while not is_over():
+            tasks.create_task(one(client))
+            due += random.expovariate(RATE)
+            await asyncio.sleep(due - monotonic())
+    times.seconds = monotonic() - begun
+    return times
