@@ -63,3 +63,12 @@ def test_a_replica_whose_giver_had_forgotten_its_votes_begins_as_a_learner() -> 
     desk.take(Entries(0, 0, 0, 0, FINAL | FORGETFUL, [], []))
     assert desk.look() == [GROUP]
     assert desk.restarted().learner > 0
+
+
+def test_a_copy_in_advance_does_not_take_the_place_that_its_giver_has_left_to_another_node() -> None:
+    desk = Desk()
+    copy = desk.taking.copies[GROUP] = Copy(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
+    desk.look()
+    desk.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
+    assert desk.look() + desk.look() == []
+    assert copy.log.learner > 0

@@ -68,7 +68,11 @@ class Moving:
                     self._copy(number, place)
             elif number in coming:
                 self._copy(number, 0)
-            elif number in self._groups or (number not in self.giving.stopped and self._is_here(number)):
+            elif (
+                number in self._groups
+                or number in self.taking.copies
+                or (number not in self.giving.stopped and self._is_here(number))
+            ):
                 self.taking.copies.pop(number, None)
                 group = self._groups.pop(number, None)
                 if group is not None:

@@ -161,7 +161,8 @@ class Taking:
         has_all = not told.flags & MORE
         copy.is_near = has_all and not told.flags & (LEADS * copy.is_moving | FORGETFUL)
         copy.ask_at = now + _LOOK_SECONDS if has_all else now
-        if has_all and told.flags & FINAL:
+        # A giver may have stopped for another taker, or under a topology that is yet to come here.
+        if has_all and told.flags & FINAL and copy.place:
             if not told.flags & FORGETFUL:
                 log.save(told.term, told.vote)
             copy.is_final, copy.is_forgetful = True, bool(told.flags & FORGETFUL)
