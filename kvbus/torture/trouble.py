@@ -154,7 +154,8 @@ class Trouble:
 
     def _runs(self, name: str) -> bool:
         process = self._world.processes[name]
-        return process.is_up and not process.is_paused and not process.node.stopping
+        # One that has left is to serve nobody.
+        return process.is_up and not process.is_paused and not process.node.stopping and name in self._world.members()
 
     def _has_good_disk(self, name: str) -> bool:
         process = self._world.processes[name]
