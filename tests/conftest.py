@@ -6,6 +6,7 @@ that everything ran. Elsewhere a skip says why.
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 from collections.abc import Generator
@@ -31,6 +32,11 @@ def pytest_configure(config: pytest.Config) -> None:
     """Choose Hypothesis' seed here, where none is given, so that the header can name it."""
     if getattr(config.option, _SEED_OPTION, None) is None:
         setattr(config.option, _SEED_OPTION, str(random.SystemRandom().getrandbits(32)))
+
+
+def pytest_collection_finish() -> None:
+    """Spare each search for cycles the thousands of tests and modules, which stay to the end."""
+    gc.freeze()
 
 
 def pytest_report_header(config: pytest.Config) -> str:
