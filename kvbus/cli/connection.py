@@ -192,7 +192,9 @@ class Progress(NamedTuple):
         """Tell it for people, with the names of those who are leaving; empty where all stays as it is."""
         verb = "is" if len(leaving) == 1 else "are"
         whose = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
-        return f"{whose}{self.moving} of {self.replicas} replicas are still to move" if leaving or self.moving else ""
+        if leaving and not self.moving:
+            return f"{whose}all replicas have moved, and their old copies are being removed"
+        return f"{whose}{self.moving} of {self.replicas} replicas are still to move" if self.moving else ""
 
 
 NOTHING_MOVES = Progress(0, 0)

@@ -18,7 +18,7 @@ _SAID_OF_NODES = {
     "ap_filling": "had its data directory emptied or restored; all other owners of its keys fill it",
     "cp_learners": "has new, restored or damaged data: in CP keyspaces it counts once a majority of other nodes has "
     "filled it, or all members are up",
-    "ap_fallback_partitions": "still holds copies for owners that were away",
+    "ap_fallback_partitions": "still holds copies of partitions that have moved, or whose owners were away",
 }
 """By a stat of a node, what is to be said of it where that is not 0."""
 

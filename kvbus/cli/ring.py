@@ -69,7 +69,7 @@ def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequenc
     members = [
         PlacedNode(name=node.name, dc=node.dc, rack=node.rack, weight=node.weight)
         for _, node in living
-        if not node.is_witness
+        if not (node.is_witness or node.is_leaving)
     ]
     bounds = load_bounds(members, partitions=len(owners), replicas=replicas_of(nodes, owners))
     idle = LoadBound(0.0, 0.0, 0)
@@ -113,7 +113,7 @@ def _draw(loads: Sequence[Mapping[str, object]]) -> None:
     """Draw what each node holds, but witnesses; its place and weight only where nodes differ in them."""
     headings = ["node", *_ALIKE, "replicas", *_EXPLAINED, "load"]
     holders = [load for load in loads if load["replicas"] or load["bound"]]
-    fullest = max(cast("int", load["bound"]) for load in holders)
+    fullest = max(cast("int", load[count]) for load in holders for count in ("bound", "replicas"))
     rows = [_row(load, fullest) for load in holders]
     told = [i for i, heading in enumerate(headings) if heading not in _ALIKE or len({row[i] for row in rows}) > 1]
     table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=_EXPLAINED)

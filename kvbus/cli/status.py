@@ -38,8 +38,8 @@ def status(
 ) -> None:
     """Show the nodes, their state and how many records each holds, and what the keyspaces promise.
 
-    Records of deleted keys count until all nodes forget them, overwritten ones until a compaction; kvbus scan lists
-    keys.
+    Records of deleted keys count until all nodes forget them, overwritten and moved ones until a compaction;
+    kvbus scan lists keys.
     """
     with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
@@ -102,8 +102,12 @@ def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
 
 def _notes(found: Survey) -> Iterator[tuple[str, str]]:
     """Give what is under way, and what was done on purpose."""
-    if said := Progress.of(found.topology).text([node.name for node in found.members if node.is_leaving]):
-        yield f"{said}; kvbus ring shows which", "yellow"
+    progress = Progress.of(found.topology)
+    if said := progress.text([node.name for node in found.members if node.is_leaving]):
+        if copied := sum(account.stats.get("copied_replicas", 0) for account in found.accounts.values()):
+            said += f", {copied} of them copied already"
+        yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
+        yield "records that a node gives away count there, up to twice, until a compaction", ""
     for name, seconds in wrong_clocks(found.accounts).items():
         way = "ahead of" if seconds > 0 else "behind"
         yield (

@@ -69,14 +69,19 @@ def survey(link: Connection, deadline_ms: int) -> Survey:
 def agreed(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:
     """Return the members with the state that most of the ``views`` give them: not that of a node that is cut off.
 
-    Where as many say otherwise, the worse state counts.
+    Where as many say otherwise, the worse state counts; but where that would leave nobody up, the cluster is split, and
+    whoever is up on some side is up.
     """
     said: dict[str, list[NodeView]] = {node.name: [] for node in members}
     for view in views:
         for node in view:
             if node.name in said:
                 said[node.name].append(node)
-    return [_median(node, said[node.name]) for node in members]
+    found = [_median(node, said[node.name]) for node in members]
+    if any(node.status == "up" for node in found):
+        return found
+    heard = {node.name for view in views for node in view if node.status == "up"}
+    return [replace(node, status="up", witnesses=()) if node.name in heard else node for node in found]
 
 
 def _median(node: NodeView, said: Sequence[NodeView]) -> NodeView:

@@ -208,6 +208,8 @@ class Node:
         found["damaged_reads_total"] = self.metrics.damaged_reads_total
         found["topology_epoch"] = self.topology.epoch
         found["moving_replicas"] = len(moving(self.topology.state))
+        if self._membership is not None:
+            found["copied_replicas"] = len(self._membership.copied(self.topology.state))
         return found
 
     def _split(self, tick: Tick) -> dict[str, Tick]:

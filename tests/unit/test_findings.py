@@ -53,6 +53,13 @@ def test_the_state_of_a_member_is_what_most_say() -> None:
         assert agreed(lone, views) == others
 
 
+def test_both_halves_of_a_split_cluster_are_up_and_lack_links() -> None:
+    east = [view("n1"), view("n2", "down", link="down"), view("n3", "down")]
+    west = [view("n1", "down", link="down"), view("n2"), view("n3", "down")]
+    assert [node.status for node in agreed(east, [east, west])] == ["up", "up", "down"]
+    assert lost_links({"n1": east, "n2": west}) == {"n1": ["n2"]}
+
+
 def test_a_member_that_few_know_of_has_the_state_that_they_say() -> None:
     newest = [view("n1"), view("n2"), view("n3", "down", ("n1", "n2"))]
     assert agreed(newest, [newest[:2], newest[:2], newest]) == newest

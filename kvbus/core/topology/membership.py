@@ -182,8 +182,7 @@ class Membership:
             return partial(changes.joined, member=entry.member, voter=self._paxos.kept.voter)
         begun = [partition for partition, move in document.moves.items() if move.taker == me]
         over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
-        wanted = changes.wanted(document, me)
-        ready = [partition for partition in wanted if all(mode.has_copied(partition) for mode in modes)]
+        wanted, ready = changes.wanted(document, me), self.copied(document)
         self._progress_at = min(self._progress_at, now + _GATHER_SECONDS) if over or ready else inf
         if now < self._progress_at:
             over, ready = over if over == begun else [], ready if ready == wanted else []
@@ -193,6 +192,11 @@ class Membership:
             after = changes.gone(document, me)
             return None if after is document else partial(changes.gone, node=me)
         return None
+
+    def copied(self, document: Document) -> list[int]:
+        """Return the partitions that this node has copied and is yet to take over."""
+        wanted = changes.wanted(document, self._me)
+        return [partition for partition in wanted if all(mode.has_copied(partition) for mode in self._modes.values())]
 
     def _fulfilled(self, outcome: Document | ClientError) -> None:
         self._own_wish, self._progress_at = False, inf
