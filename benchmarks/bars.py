@@ -134,7 +134,7 @@ BARS = (
     _bare_cp("put", 64, floor=0.7, goal=1.2),
     _bare_cp("mput", 64, floor=1.5, goal=2.5),
     _bare_cp("put", 512, floor=2.5, goal=5),
-    _bare_cp("get", 64, floor=1, goal=2),
+    _bare_cp("get", 64, floor=2.5, goal=4),
     Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
     Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
     Bar(

@@ -259,6 +259,7 @@ THEMES: dict[str, tuple[str, ...]] = {
     "moves and crashes": ("moves", "crashes"),
     "moves and cuts": ("moves", "partitions"),
     "moves and lost disks": ("moves", "lost_disks"),
+    "moves and disks": ("moves", "disks"),
     "sites": ("outages",),
     "sites and crashes": ("outages", "crashes"),
     "lost disk": ("lost_disks", "crashes", "partitions"),

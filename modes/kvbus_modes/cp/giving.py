@@ -94,11 +94,13 @@ class Giving:
         if sum(map(len, entries)) > _MOST_BYTES:
             entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
         has_more = at + len(entries) < log.last
-        flags = FINAL * (number in self.stopped) | LEADS * (group.lead is not None) | MORE * has_more
+        # An only copy has nobody to lead in its place.
+        leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
+        flags = FINAL * (number in self.stopped) | LEADS * leads | MORE * has_more
         terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
         told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
         self._send(peer, number, told.encode(), out)
-        if group.lead is not None and not has_more and giver_of(self._topology.state, number) == self._me:
+        if leads and not has_more and giver_of(self._topology.state, number) == self._me:
             give_way(number)
 
     def follow(self) -> None:
@@ -114,6 +116,13 @@ class Giving:
             if number not in moves:
                 del self.stopped[number]
                 self.left_over[number] = None
+
+    def append_failed(self) -> None:
+        """Go on from what the disk has: what was removed last is there again."""
+        self._removed = None
+        for group in self.stopped.values():
+            group.commit = min(group.commit, group.log.durable)
+            group.log.reload()
 
     def remove_some(self, out: Effects) -> None:
         """Remove a little of what is left over."""

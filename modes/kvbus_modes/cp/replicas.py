@@ -122,6 +122,8 @@ class Replicas:
             for group in self.groups.values():
                 group.append_failed(tick.now, output)
             self._unsynced.clear()
+            self.moving.taking.append_failed()
+            self.moving.giving.append_failed()
         elif tick.persisted is not None and self._unsynced:
             for number in [each for each in self._unsynced if each in self.groups]:
                 group = self.groups[number]

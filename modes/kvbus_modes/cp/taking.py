@@ -104,6 +104,12 @@ class Taking:
             del self.copies[number]
         return done
 
+    def append_failed(self) -> None:
+        """Go on from what the disk has, as after a start: a part of a snapshot may be missing, so that begins anew."""
+        for number, copy in self.copies.items():
+            copy.log.reload()
+            self.copies[number] = Copy(copy.log, copy.place, is_moving=copy.is_moving)
+
     def due_at(self) -> float:
         """Return when something is to be asked for."""
         asking = [copy for copy in self.copies.values() if copy.source is not None and copy.done_at is None]
