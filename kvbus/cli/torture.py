@@ -12,6 +12,7 @@ import typer
 
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_USAGE, Output, complain, failures_shown, print_json, say, table
+from kvbus.shell import shell_word
 
 if TYPE_CHECKING:
     from kvbus.torture.campaign import Campaign, Row
@@ -168,7 +169,7 @@ def _as_asked(campaign: Campaign) -> str:
     """Return the options without which a seed would not give the same run."""
     asked = "" if campaign.nodes == 5 else f" --nodes {campaign.nodes}"
     asked += "" if campaign.seconds == 20.0 else f" --seconds {campaign.seconds:g}"
-    return asked + (f" --theme {campaign.theme}" if campaign.theme else "")
+    return asked + (f" --theme {shell_word(campaign.theme)}" if campaign.theme else "")
 
 
 def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
