@@ -42,14 +42,16 @@ def failing(trace: Path, call: str, path: Path, when: int, error: str) -> list[s
     ]
 
 
-def write_until(client: Client, done: Callable[[int], bool]) -> dict[bytes, bytes]:
+def write_until(client: Client, done: Callable[[int], bool], least_bytes: int = 0) -> dict[bytes, bytes]:
     """Write fresh keys until ``done``, which is told how many of a batch failed; return what was acknowledged."""
     acknowledged: dict[bytes, bytes] = {}
     give_up = monotonic() + _FILL_SECONDS
     number = errors = 0
     while not done(errors):
         assert monotonic() < give_up, f"still going on after {_FILL_SECONDS} s and {number} puts"
-        items = [(b"sync-%d" % each, b"%d;" % each * 60) for each in range(number, number + _BATCH)]
+        items = [
+            (b"sync-%d" % each, (b"%d;" % each * 60).ljust(least_bytes)) for each in range(number, number + _BATCH)
+        ]
         number += _BATCH
         replies = client.put_many(items, deadline_ms=1000, raise_on_error=False)
         errors = sum(isinstance(reply, ClientError) for reply in replies)
@@ -90,10 +92,12 @@ def test_a_failed_sync_ends_the_node_and_nothing_acknowledged_is_gone(
     call: str, file: str, when: int, error: str, tmp_path: Path
 ) -> None:
     trace = tmp_path / "trace"
-    with placed_nodes(tmp_path / "cluster", 1, _SETTINGS) as nodes:
+    # Only a commit of 64 KiB has the disk begin before its sync, and a small budget's segment holds two of these.
+    settings, least_bytes = ("", 1400) if call == "sync_file_range" else (_SETTINGS, 0)
+    with placed_nodes(tmp_path / "cluster", 1, settings) as nodes:
         nodes.start({"n1": failing(trace, call, nodes.data("n1") / file, when, error)})
         with nodes.client("n1") as client:
-            acknowledged = write_until(client, lambda errors: errors == _BATCH)
+            acknowledged = write_until(client, lambda errors: errors == _BATCH, least_bytes)
         assert nodes.wait_for_exit("n1") == 1
         assert re.search(r'"event": "fatal", "level": "critical"', nodes.log("n1"))
         assert len(acknowledged) >= _LEAST
