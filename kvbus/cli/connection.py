@@ -188,13 +188,20 @@ class Progress(NamedTuple):
         """Read it out of a node's reply to ``topology``."""
         return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
 
-    def text(self, leaving: Sequence[str]) -> str:
-        """Tell it for people, with the names of those who are leaving; empty where all stays as it is."""
+    def text(self, leaving: Sequence[str], stats: Sequence[Mapping[str, int]] = ()) -> str:
+        """Tell it for people, with who is leaving and what the nodes' ``stats`` say; empty where nothing moves."""
         verb = "is" if len(leaving) == 1 else "are"
         whose = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
         if leaving and not self.moving:
             return f"{whose}all replicas have moved, and their old copies are being removed"
-        return f"{whose}{self.moving} of {self.replicas} replicas are still to move" if self.moving else ""
+        if not self.moving:
+            return ""
+        said = f"{whose}{self.moving} of {self.replicas} replicas are still to move"
+        if copied := sum(each.get("copied_replicas", 0) for each in stats):
+            said += f", {copied} of them copied already"
+        if seconds := max((each.get("copying_seconds_left", 0) for each in stats), default=0):
+            said += f"; about {seconds} s left" if seconds < 120 else f"; about {round(seconds / 60)} min left"
+        return said
 
 
 NOTHING_MOVES = Progress(0, 0)

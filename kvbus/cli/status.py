@@ -103,9 +103,8 @@ def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
 def _notes(found: Survey) -> Iterator[tuple[str, str]]:
     """Give what is under way, and what was done on purpose."""
     progress = Progress.of(found.topology)
-    if said := progress.text([node.name for node in found.members if node.is_leaving]):
-        if copied := sum(account.stats.get("copied_replicas", 0) for account in found.accounts.values()):
-            said += f", {copied} of them copied already"
+    stats = [account.stats for account in found.accounts.values()]
+    if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
         yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
         yield "records that a node gives away count there, up to twice, until a compaction", ""
     for name, seconds in wrong_clocks(found.accounts).items():

@@ -209,7 +209,7 @@ class Node:
         found["topology_epoch"] = self.topology.epoch
         found["moving_replicas"] = len(moving(self.topology.state))
         if self._membership is not None:
-            found["copied_replicas"] = len(self._membership.copied(self.topology.state))
+            found |= self._membership.stats()
         return found
 
     def _split(self, tick: Tick) -> dict[str, Tick]:

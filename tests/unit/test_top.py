@@ -98,6 +98,16 @@ def test_a_frame_says_who_is_leaving_and_how_much_is_still_to_move() -> None:
     assert "n2 is leaving; 37 of 192 replicas are still to move.\n" in shown.getvalue()
 
 
+def test_a_frame_tells_the_time_that_the_slowest_taker_has_left() -> None:
+    shown = StringIO()
+    figures = {
+        "n1": told({"copied_replicas": 3, "copying_seconds_left": 20}),
+        "n2": told({"copied_replicas": 2, "copying_seconds_left": 290}),
+    }
+    Console(width=100, file=shown).print(frame("demo", [view("n1"), view("n2")], figures, progress=Progress(37, 192)))
+    assert "37 of 192 replicas are still to move, 5 of them copied already; about 5 min left.\n" in shown.getvalue()
+
+
 def test_a_frame_names_a_single_cut_link_that_nobody_else_notices() -> None:
     nodes = [view("n1"), view("n2"), view("n3")]
     views = {"n1": [view("n1"), view("n2", "down"), view("n3")], "n2": nodes, "n3": nodes}

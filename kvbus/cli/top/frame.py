@@ -49,7 +49,9 @@ def frame(
         )
     # What matters most stands where a low terminal does not cut it off.
     notes = [*_cut_links(nodes, views or {}), *_notes(nodes, figures)]
-    if said := progress.text([node.name for node in nodes if node.is_leaving]):
+    if said := progress.text(
+        [node.name for node in nodes if node.is_leaving], [each.stats for each in figures.values()]
+    ):
         notes.append(Text(f"{said}.", _BUSY))
     return Group(head, "", *notes, *([""] if notes else []), table)
 

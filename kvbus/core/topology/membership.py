@@ -20,6 +20,7 @@ from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.pace import Pace
 from kvbus.core.topology.paxos import (
     ACCEPT,
     ACCEPTED,
@@ -77,6 +78,7 @@ class Membership:
         self._previews: list[Call] = []
         self._own_wish = False
         self._progress_at = inf
+        self._pace = Pace()
         # When a step is wanted whatever arrives.
         self.due = inf
 
@@ -170,6 +172,7 @@ class Membership:
         if now >= self._tell_at:
             self._tell_at = now + _TELL_AGAIN_SECONDS
             self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
+        self._pace.note(len(changes.wanted(document, self._me)) - len(self._copied(document)), now)
         if not self._own_wish and (wish := self._own(document, now)) is not None:
             self._own_wish = True
             self._paxos.changes.append(Change(wish, self._fulfilled))
@@ -182,7 +185,7 @@ class Membership:
             return partial(changes.joined, member=entry.member, voter=self._paxos.kept.voter)
         begun = [partition for partition, move in document.moves.items() if move.taker == me]
         over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
-        wanted, ready = changes.wanted(document, me), self.copied(document)
+        wanted, ready = changes.wanted(document, me), self._copied(document)
         self._progress_at = min(self._progress_at, now + _GATHER_SECONDS) if over or ready else inf
         if now < self._progress_at:
             over, ready = over if over == begun else [], ready if ready == wanted else []
@@ -193,7 +196,14 @@ class Membership:
             return None if after is document else partial(changes.gone, node=me)
         return None
 
-    def copied(self, document: Document) -> list[int]:
+    def stats(self) -> dict[str, int]:
+        """Return how far this node is with what it is to own."""
+        return {
+            "copied_replicas": len(self._copied(self._topology.state)),
+            "copying_seconds_left": self._pace.seconds_left,
+        }
+
+    def _copied(self, document: Document) -> list[int]:
         """Return the partitions that this node has copied and is yet to take over."""
         wanted = changes.wanted(document, self._me)
         return [partition for partition in wanted if all(mode.has_copied(partition) for mode in self._modes.values())]
