@@ -114,6 +114,7 @@ def _context(
         incarnation=identity.incarnation,
         hold_floor=_hold_floor(identity, engine),
         repair_seconds=config.repair_seconds,
+        repair_far_bytes_s=config.repair_far_bytes_s,
         tombstone_grace_seconds=config.tombstone_grace_seconds,
         is_filling=identity.filling,
         is_copy=identity.copy_of > 0,

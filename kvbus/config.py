@@ -74,6 +74,7 @@ class _Checker:
             keyspaces=self._keyspaces(replicas, copies(replicas, members)),
             engine=self._engine(),
             repair_seconds=settings.repair.every_s,
+            repair_far_bytes_s=settings.repair.between_dcs,
             gossip_seconds=settings.gossip.every_s,
             tombstone_grace_seconds=settings.repair.tombstone_grace_s,
             storage=EngineSettings(

@@ -52,6 +52,7 @@ class NodeConfig:
     engine: str = "lsm"
     storage: EngineSettings = field(default_factory=EngineSettings)
     repair_seconds: float = 10.0
+    repair_far_bytes_s: int = 0
     gossip_seconds: float = 1.0
     tombstone_grace_seconds: float = 600.0
     limits: Limits = field(default_factory=Limits)
@@ -142,7 +143,10 @@ class NodeConfig:
                 "compaction_rate": self.storage.compaction_bytes_s,
             },
             "gossip": {"every_s": self.gossip_seconds},
-            "repair": {"every_s": self.repair_seconds, "tombstone_grace_s": self.tombstone_grace_seconds},
+            "repair": {
+                "every_s": self.repair_seconds, "tombstone_grace_s": self.tombstone_grace_seconds,
+                "between_dcs": self.repair_far_bytes_s,
+            },
             "limits": {
                 "value_bytes": limits.value_bytes, "pending_ops": limits.pending_ops, "siblings": limits.siblings,
             },

@@ -14,7 +14,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, cast, get_args, get_origin
 
-from pydantic import BaseModel, ByteSize, ConfigDict, Discriminator, Field, Tag, ValidationError
+from pydantic import AfterValidator, BaseModel, ByteSize, ConfigDict, Discriminator, Field, Tag, ValidationError
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
@@ -22,6 +22,7 @@ from kvbus.text_files import decoded
 
 ENVIRONMENT_PREFIX = "KVBUS_"
 _SEPARATOR = "__"
+_LEAST_REPAIR_BYTES_S = 64 << 10
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
 _Replicas = Annotated[int, Field(ge=1, le=255)]
@@ -118,11 +119,18 @@ class StorageSection(Section):
     compaction_rate: Size = ByteSize(64 << 20)
 
 
+def _none_or_enough(bytes_s: ByteSize) -> ByteSize:
+    if 0 < bytes_s < _LEAST_REPAIR_BYTES_S:
+        raise ValueError('should be "64KiB" or more, or 0 for no bound')
+    return bytes_s
+
+
 class RepairSection(Section):
     """``[repair]``: how often nodes compare their copies, and how long they keep what was deleted or has expired."""
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
+    between_dcs: Annotated[ByteSize, Field(le=1 << 50), AfterValidator(_none_or_enough)] = ByteSize(0)
 
 
 class GossipSection(Section):
@@ -326,7 +334,8 @@ def _problem(kind: str, message: str, location: Location, given: object) -> str:
         return f"{given!r} is no size; write a number and a unit, such as 256MiB"
     if kind == "literal_error" and name in ("r", "w"):
         message = message.replace(" be ", " be a number, written without quotes, or ", 1)
-    return f"{given!r} is wrong: it {message.removeprefix('Input').removeprefix('String').lstrip()}"
+    reason = message.removeprefix("Input").removeprefix("String").removeprefix("Value error,")
+    return f"{given!r} is wrong: it {reason.lstrip()}"
 
 
 def _section_at(location: Location) -> type[BaseModel]:

@@ -160,13 +160,18 @@ class Links:
         link = self._links[peer]
         link.owed += 1
         if size:
-            link.sent_bytes += size
-            if not link.marks or link.sent_bytes - link.marks[-1][1] >= _MARK_BYTES:
-                link.marks.append((batch, link.sent_bytes))
-            if link.sent_bytes - link.taken_bytes > self._waiting_bytes:
-                self._full |= 1 << peer
+            self.wrote(peer, size, batch)
         if link.silent_at == inf:
             self._expect(link, now)
+
+    def wrote(self, peer: NodeIndex, size: int, batch: int) -> None:
+        """Note that ``peer`` has the ``size`` bytes of ``batch`` to take, whether or not anybody waits for that."""
+        link = self._links[peer]
+        link.sent_bytes += size
+        if not link.marks or link.sent_bytes - link.marks[-1][1] >= _MARK_BYTES:
+            link.marks.append((batch, link.sent_bytes))
+        if link.sent_bytes - link.taken_bytes > self._waiting_bytes:
+            self._full |= 1 << peer
 
     def heard(self, peer: NodeIndex, now: float) -> None:
         """Note that something came from ``peer``."""

@@ -67,6 +67,8 @@ class ModeContext:
     """The data directory is a copy of this node's or was moved, and may lack what came after that."""
     changes: ChangeLog = field(default_factory=ChangeLog)
     """A mode whose ``operations`` have ``watch`` tells here what it writes, while ``changes.is_on``."""
+    repair_far_bytes_s: int = 0
+    """The most that repairs send to other data centres in a second; 0: no bound."""
 
 
 class Mode(Protocol):

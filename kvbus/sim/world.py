@@ -62,6 +62,7 @@ class World:
         limits: Limits | None = None,
         storage: EngineSettings = _STORAGE,
         repair_seconds: float = 2.0,
+        repair_far_bytes_s: int = 0,
         gossip_seconds: float = 1.0,
         tombstone_grace_seconds: float = 600.0,
         grows: bool = False,
@@ -91,7 +92,7 @@ class World:
             partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2),
             replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=spaces,
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
-            gossip_seconds=gossip_seconds, limits=limits or Limits(),
+            gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,
         )  # fmt: skip
         first = topology_of(self._config, None)
         self._site_delay = site_delay

@@ -32,6 +32,8 @@ _REPAIR_SECONDS = 10.0
 _READING_SECONDS = 60.0
 _GRACE_SECONDS = 4.0
 """How long deleted keys are kept at least: so short that they are forgotten while things go wrong."""
+_FAR_BYTES_S = 256 << 10
+"""The bound of repairs between data centres: so low that they have to wait now and then."""
 _SIBLINGS = 4
 """The cap of siblings: so low that some puts meet it and must be refused, and few enough that the others go on."""
 _HONEST_ERRORS = (
@@ -73,6 +75,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), keyspaces={"default": _keyspace(plan)},
         limits=_limits(plan), tombstone_grace_seconds=_GRACE_SECONDS, sites=plan.laid_out(),
+        repair_far_bytes_s=_FAR_BYTES_S,
     )  # fmt: skip
     watch(world)
     scene = RegisterScene(plan, world) if plan.mode == "cp" else _Scene(plan, world)

@@ -18,15 +18,46 @@ from kvbus.testing.harness.simulated import SimulatedCluster
 EAST, WEST = ("n1", "n2"), ("n3", "n4")
 
 
-def far_apart(mode: str, **settings: Any) -> World:
+def far_apart(mode: str, repair_far_bytes_s: int = 0, **settings: Any) -> World:
     counts = {"east": 3, "west": 3} if mode == "ap" else {"east": 2, "west": 2, "north": "witness"}
     sites = Sites.of(counts)
     copies = sum(sites.replicas.values())
     keyspace = Keyspace(name="default", mode=mode, n=copies, **settings)
-    world = World(len(sites.dcs), sites=sites, keyspaces={"default": keyspace}, seed=7, repair_seconds=10.0)
+    world = World(
+        len(sites.dcs), sites=sites, keyspaces={"default": keyspace}, seed=7, repair_seconds=10.0,
+        repair_far_bytes_s=repair_far_bytes_s,
+    )  # fmt: skip
     world.settle()
     world.timeline.run(5.0)
     return world
+
+
+@pytest.fixture
+def crossed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The frames that go between the first three nodes and the others."""
+    found: list[bytes] = []
+    send = World._send_peer
+
+    def sent(world: World, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
+        found.extend(frames if (me < 3) != (peer < 3) else ())
+        send(world, me, peer, frames)
+
+    monkeypatch.setattr(World, "_send_peer", sent)
+    return found
+
+
+def are_equal(world: World, *names: str) -> bool:
+    digests = world.digests("default")
+    return len({str(digests[name]) for name in names or digests}) == 1
+
+
+def with_relays(**settings: Any) -> tuple[World, SimClient]:
+    """Return a cluster whose first node knows who passes writes on, and a client of that node."""
+    world = far_apart("ap", **settings)
+    client = world.client("n1")
+    client.put(b"first", b"value")
+    world.timeline.run(0.2)
+    return world, client
 
 
 def typical_ms(world: World, client: SimClient, *, writes: bool) -> float:
@@ -60,15 +91,7 @@ def test_soon_after_a_heal_writes_wait_for_near_copies_alone_again() -> None:
     assert typical_ms(world, client, writes=True) < 10
 
 
-def test_what_a_lost_data_centre_missed_crosses_the_long_link_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    crossed: list[bytes] = []
-    send = World._send_peer
-
-    def sent(world: World, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
-        crossed.extend(frames if (me < 3) != (peer < 3) else ())
-        send(world, me, peer, frames)
-
-    monkeypatch.setattr(World, "_send_peer", sent)
+def test_what_a_lost_data_centre_missed_crosses_the_long_link_once(crossed: list[bytes]) -> None:
     world = far_apart("ap")
     client, values = world.client("n1"), {b"%d" % number: bytes(1000) for number in range(1000)}
     for name in ("n4", "n5", "n6"):
@@ -78,8 +101,66 @@ def test_what_a_lost_data_centre_missed_crosses_the_long_link_once(monkeypatch: 
     for name in ("n4", "n5", "n6"):
         world.start(name)
     world.timeline.run(60.0)
-    assert len({*map(str, world.digests("default").values())}) == 1
+    assert are_equal(world)
     assert 1_000_000 < sum(map(len, crossed)) < 1_200_000
+
+
+@pytest.mark.parametrize(
+    ("options", "times"), [({}, 1), ({"cl": "local_quorum"}, 1), ({"cl": "each_quorum"}, 3), ({"w": 2}, 3)], ids=str
+)
+def test_a_write_crosses_the_long_link_once_unless_far_copies_count_towards_a_demand(
+    crossed: list[bytes], options: dict[str, Any], times: int
+) -> None:
+    world, client = with_relays()
+    crossed.clear()
+    for number in range(10):
+        client.put(b"%d" % number, bytes(10_000), **options)
+    world.timeline.run(0.1)
+    assert are_equal(world)
+    assert sum(map(len, crossed)) // 100_000 == times
+
+
+@pytest.mark.parametrize("lost", ["n4", "n5", "n6"])
+def test_the_others_there_get_a_write_that_was_on_its_way_to_a_node_that_died(lost: str) -> None:
+    world, client = with_relays()
+    client.put(b"key", b"value")
+    world.kill(lost)
+    world.timeline.run(12.0)
+    assert are_equal(world, *{"n1", "n4", "n5", "n6"} - {lost})
+
+
+def test_a_relay_passes_on_its_own_record_so_that_nothing_travels_behind_its_tombstone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    inside: list[bytes] = []
+    send = World._send_peer
+
+    def sent(world: World, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
+        inside.extend(frames if min(me, peer) >= 3 else ())
+        send(world, me, peer, frames)
+
+    monkeypatch.setattr(World, "_send_peer", sent)
+    world, east = with_relays()
+    world.client("n4").put(b"key", b"of the west", ctx=b"")
+    east.put(b"key", b"of the east", ctx=b"")
+    world.timeline.run(0.2)
+    assert [b"of the west" in frame for frame in inside if b"of the east" in frame] == [True, True]
+
+
+def test_repairs_keep_to_their_bound_between_data_centres_and_end(crossed: list[bytes]) -> None:
+    world = far_apart("ap", repair_far_bytes_s=64 << 10)
+    for name in ("n4", "n5", "n6"):
+        world.kill(name)
+    world.client("n1").put_many({b"%d" % number: bytes(1000) for number in range(3000)})
+    crossed.clear()
+    for name in ("n4", "n5", "n6"):
+        world.start(name)
+    world.timeline.run(15.0)
+    # A frame leaves whole, and is paid for afterwards.
+    assert 10 * (64 << 10) < sum(map(len, crossed)) < 15 * (64 << 10) + 300_000
+    world.timeline.run(120.0)
+    assert are_equal(world)
+    assert sum(map(len, crossed)) < 2 * 3_000_000
 
 
 def test_a_keyspace_may_name_a_level_instead_of_a_number() -> None:

@@ -47,9 +47,9 @@ _SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 
 
 class _Task:
-    """``heard_at`` is when ``asked`` gave a sign of its answer; of what this node answers, when it gave one itself."""
+    """``heard_at`` is when ``asked`` gave a sign of its answer, ``told_at`` when this node gave one of its own."""
 
-    __slots__ = ("answers", "asked", "heard_at", "name", "peer", "urgent", "work")
+    __slots__ = ("answers", "asked", "heard_at", "name", "peer", "resume", "told_at", "urgent", "work")
 
     def __init__(self, name: str, peer: NodeIndex, work: Work, urgent: bool, answers: int | None) -> None:
         self.name = name
@@ -57,18 +57,24 @@ class _Task:
         self.work = work
         self.urgent = urgent
         self.answers = answers
-        self.heard_at = 0.0
+        self.heard_at = self.told_at = 0.0
+        self.resume: Callable[[], Ask | None] = partial(next, work)
 
 
 class Background:
-    """All such work of one node."""
+    """All such work of one node; it sends other data centres at most ``far_bytes_s`` a second, unless that is 0."""
 
-    def __init__(self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId]) -> None:
+    def __init__(
+        self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], far_bytes_s: int = 0
+    ) -> None:
         self._links = links
         self._topology = topology
         self._new_batch = new_batch
         self._ready: deque[_Task] = deque()
         self._next_turn = 0.0
+        self._far_bytes_s = far_bytes_s
+        # From when on work with other data centres may go on.
+        self._far_turn = 0.0
         # Work sets it when it has changed what is stored here: the step then asks for a commit.
         self.has_written = False
         # By the request that each waits for.
@@ -100,9 +106,13 @@ class Background:
             return
         del self.open[batch]
         if head.kind == ANSWER and head.flags & CANNOT_READ:
-            self._go_on(task, partial(task.work.throw, UnreadableThere()), now, out)
+            task.resume = partial(task.work.throw, UnreadableThere())
         else:
-            self._go_on(task, partial(task.work.send, payload), now, out)
+            task.resume = partial(task.work.send, payload)
+        if self._is_held(task, now):
+            self._ready.append(task)
+        else:
+            self._go_on(task, now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
         """Go on, if it is time, until a piece has used up its turn.
@@ -114,12 +124,16 @@ class Background:
             if now < self._next_turn:
                 break
             task = self._ready.popleft()
-            if reachable >> task.peer & 1:
-                self._go_on(task, partial(next, task.work), now, out)
+            if reachable >> task.peer & 1 and not self._is_held(task, now):
+                self._go_on(task, now, out)
             else:
                 self._ready.append(task)
-        if any(reachable >> task.peer & 1 for task in self._ready):
-            out.wake(self._next_turn)
+        for task in self._ready:
+            if reachable >> task.peer & 1 and self._is_held(task, now):
+                self._give_sign(task, now, out)
+                out.wake(min(self._far_turn, now + _SIGN_SECONDS))
+            elif reachable >> task.peer & 1:
+                out.wake(self._next_turn)
 
     def links_lost(self, peers: Container[NodeIndex]) -> None:
         """Drop what is about ``peers``: it begins anew when they are back."""
@@ -137,20 +151,30 @@ class Background:
             out.wake(min(task.heard_at for task in self.open.values()) + _SILENCE_SECONDS)
         return {task.asked for task in lost.values()}
 
-    def _go_on(self, task: _Task, resume: Callable[[], Ask | None], now: float, out: Effects) -> None:
-        if task.answers is not None and now - task.heard_at >= _SIGN_SECONDS:
-            task.heard_at = now
-            self._send(task, ANSWER, 0, BatchId(task.answers), b"", out, IN_WORK)
+    def _is_held(self, task: _Task, now: float) -> bool:
+        return now < self._far_turn and (self._is_far(task.peer) or self._is_far(task.asked))
+
+    def _is_far(self, peer: NodeIndex) -> bool:
+        return self._topology.members[peer].dc != self._links.dc
+
+    def _give_sign(self, task: _Task, now: float, out: Effects) -> None:
+        if task.answers is not None and now - task.told_at >= _SIGN_SECONDS:
+            task.told_at = now
+            self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, IN_WORK)
+
+    def _go_on(self, task: _Task, now: float, out: Effects) -> None:
+        self._give_sign(task, now, out)
+        resume, task.resume = task.resume, partial(next, task.work)
         try:
             asked = resume()
         except StopIteration as end:
             if task.answers is not None:
-                self._send(task, ANSWER, 0, BatchId(task.answers), end.value, out)
+                self._send(task, ANSWER, 0, BatchId(task.answers), end.value, now, out)
             return
         except (CorruptionError, UnreadableThere) as error:
             out.trace("copy_not_compared", peer=task.peer, reason=str(error))
             if task.answers is not None:
-                self._send(task, ANSWER, 0, BatchId(task.answers), b"", out, CANNOT_READ)
+                self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, CANNOT_READ)
             return
         finally:
             out.commit, self.has_written = out.commit or self.has_written, False
@@ -166,14 +190,24 @@ class Background:
         if asked.waits:
             task.heard_at = now
             self.open[batch] = task
-        self._send(task, asked.kind, asked.space, batch, asked.payload, out)
+        self._send(task, asked.kind, asked.space, batch, asked.payload, now, out)
 
     def _send(
-        self, task: _Task, kind: int, space: int, batch: BatchId, payload: bytes, out: Effects, flags: int = 0
+        self,
+        task: _Task,
+        kind: int,
+        space: int,
+        batch: BatchId,
+        payload: bytes,
+        now: float,
+        out: Effects,
+        flags: int = 0,
     ) -> None:
         if task.urgent and kind in REQUESTS:
             flags = URGENT
         peer = task.peer if kind == ANSWER else task.asked
+        if self._far_bytes_s and self._is_far(peer):
+            self._far_turn = max(self._far_turn, now) + len(payload) / self._far_bytes_s
         out.send_peer(
             peer, pack_head(kind, space=space, batch=batch, epoch=self._topology.epoch, flags=flags) + payload
         )

@@ -27,6 +27,7 @@ from kvbus_modes.ap.forwarding import Forwarding, portions
 from kvbus_modes.ap.hints import Hints
 from kvbus_modes.ap.ownership import Ownership
 from kvbus_modes.ap.reads import Reads
+from kvbus_modes.ap.relays import Relays
 from kvbus_modes.ap.replica import Replica
 from kvbus_modes.ap.scans import Scans
 from kvbus_modes.ap.versions.siblings import EpochLease
@@ -52,6 +53,7 @@ class Coordination:
         replica: Replica,
         repairs: Repairs,
         hints: Hints,
+        relays: Relays,
         lease: EpochLease,
         alarm: Alarm,
         ownership: Ownership,
@@ -70,6 +72,7 @@ class Coordination:
             replica=replica,
             repairs=repairs,
             hints=hints,
+            relays=relays,
             hand_over=self._hand_over,
             lease=lease,
             links=links,
