@@ -67,7 +67,7 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
     before = _crossed(cluster)
     with cluster.client("n1", deadline_ms=60_000) as client:
         write_all(client, keys, 1)
-    one_copy = (_crossed(cluster) - before) / len(_WEST)
+    one_copy = _crossed(cluster) - before
     for name in _WEST:
         cluster.nodes[name].kill()
     with cluster.client("n1", deadline_ms=60_000) as client:
