@@ -13,6 +13,8 @@ from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, Shutting
 MAX_TRIES = 4
 SHUN_SECONDS = 1.0
 A_MOMENT_SECONDS = 0.025
+_TO_CONNECT_SECONDS = 0.2
+"""Before the last try: the time to learn of other nodes, and to connect to them."""
 
 
 class Retries:
@@ -37,8 +39,10 @@ class Retries:
             self._links.shun(address, operation.due)
         elif isinstance(error, ShuttingDown):
             self._links.shun(address, now + SHUN_SECONDS)
-            # It may have left for good.
+            # It may have left for good, and be the only one that is known here so far.
             self._ask_for_topology()
+            if operation.tries == MAX_TRIES - 2:
+                operation.due += _TO_CONNECT_SECONDS
         elif isinstance(error, StaleEpoch):
             self._links.shun(address, now + A_MOMENT_SECONDS)
             self._ask_for_topology()

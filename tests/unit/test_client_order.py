@@ -76,6 +76,17 @@ def test_puts_that_wait_on_a_key_go_in_one_frame_in_order() -> None:
     assert [operation.outcome for operation in puts] == [PutReply(None)] * 300
 
 
+def test_the_last_try_after_nodes_that_stop_leaves_the_time_to_connect_to_others() -> None:
+    machine = introduced()
+    (send,) = sent(machine, put(b"k", b"1"))
+    for _ in range(2):
+        refuse(machine, send, ShuttingDown("has left"))
+        (send,) = machine.flush(0.0)
+    refuse(machine, send, ShuttingDown("has left"))
+    assert machine.flush(0.1) == []
+    assert values(machine.flush(0.3)) == [b"1"]
+
+
 def test_a_write_that_is_refused_and_sent_again_comes_before_the_later_ones() -> None:
     machine = introduced()
     (send,) = sent(machine, put(b"k", b"1"), put(b"k", b"2"), delete(b"k"))
