@@ -29,8 +29,11 @@ def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
         _meet(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs
     ):
         return "the last write"
-    if len(dcs) > 1 and all(_meet(_near(r, replicas, dc), _near(w, replicas, dc)) for dc in dcs):
+    if len(dcs) > 1 and all(_meet(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"
+    if len(dcs) > 1 and all(_meet(_near(r, replicas, dc), _near(w, replicas, dc)) for dc in dcs):
+        # Far copies count in the place of near ones that cannot be reached.
+        return "mostly the last write in its data centre"
     return "maybe old data"
 
 

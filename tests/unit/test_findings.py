@@ -129,7 +129,7 @@ def test_a_clock_is_wrong_that_differs_from_most(ahead: tuple[float, ...], wrong
         ("local_quorum", "local_quorum", {"a": 3}, "the last write"),
         ("local_quorum", "each_quorum", {"a": 3, "b": 3}, "the last write"),
         ("local_quorum", "local_quorum", {"a": 3, "b": 3}, "the last write in its data centre"),
-        (2, 2, {"a": 3, "b": 3}, "the last write in its data centre"),
+        (2, 2, {"a": 3, "b": 3}, "mostly the last write in its data centre"),
         (2, 2, {"a": 4, "b": 4}, "maybe old data"),
         ("local_one", "each_quorum", {"a": 3, "b": 3}, "maybe old data"),
         ("one", "all", {"a": 3, "b": 3}, "the last write"),
