@@ -189,6 +189,20 @@ def test_what_only_the_witness_still_has_survives_the_loss_of_a_data_centre() ->
     assert not any(world.processes["n5"].engine.scan(b"", b"\xff" * 8))
 
 
+def test_leaders_return_to_their_data_centre_when_one_of_its_nodes_is_back() -> None:
+    world = far_apart("cp")
+    for name in WEST:
+        world.kill(name)
+    world.timeline.run(8.0)
+    world.start("n4")
+    for name in (*EAST, "n4", "n5"):
+        topology = world.processes[name].node.topology
+        topology.leader_dc = "west"
+        topology.renew(topology.state)
+    world.timeline.run(15.0)
+    assert {world.name_of(leader) for leader in world.processes["n1"].node.modes["cp"].leaders().values()} == {"n4"}
+
+
 def test_a_data_centre_alone_refuses_where_the_witness_is_lost_too() -> None:
     world = far_apart("cp")
     world.partition("n3,n4 | n1,n2 | n5")

@@ -52,7 +52,7 @@ class Topology:
         self._run = partitions // self.raft_groups
         self.raft_group_of = [partition - partition % self._run for partition in range(partitions)]
         self.index: dict[str, NodeIndex] = {}
-        self._leader_dc = leader_dc
+        self.leader_dc = leader_dc
         self.renew(
             Document(
                 epoch=epoch,
@@ -101,10 +101,10 @@ class Topology:
 
         Those are nodes of the data centre that is to lead, where it has any.
         """
-        if self._run == 1 and not self._leader_dc:
+        if self._run == 1 and not self.leader_dc:
             return self.owners
         rows = self.owners[:: self._run]
-        near = [[node for node in row if self.members[node].dc == self._leader_dc] for row in rows]
+        near = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
         orders: list[list[int]] = [list(inside or row) for inside, row in zip(near, rows, strict=True)]
         spread_firsts(orders, len(self.members))
         for order, row in zip(orders, rows, strict=True):

@@ -57,7 +57,7 @@ class Leaderships:
         self._return_at = now + _RETURN_SECONDS
         responsive = self._links.responsive(now)
         for number, group in self._groups.items():
-            first = self._topology.raft_owners[number][0]
+            first = self._first(number, responsive)
             is_settled = group.lead is not None and now >= group.lead.since + _KEPT_SECONDS
             is_away = is_settled and first != self._me and responsive >> first & 1
             is_away = is_away and first in self._topology.state.goal[number]
@@ -65,6 +65,11 @@ class Leaderships:
             is_due = now >= self._gave_back.get(number, -inf) + _SECOND_RETURN_SECONDS
             if is_away and is_due and group.hand_over(first, now, output):
                 self._gave_back[number] = now
+
+    def _first(self, number: int, responsive: int) -> NodeIndex:
+        """Return who is to lead a group: its first owner, or while that is away the next one in ``leader_dc``."""
+        owners, members, dc = self._topology.raft_owners[number], self._topology.members, self._topology.leader_dc
+        return next((owner for owner in owners if responsive >> owner & 1 and members[owner].dc == dc), owners[0])
 
     def hand_over_all(self, now: float, output: Output) -> int:
         """Have other members lead in this node's place; return how many groups it still leads."""

@@ -187,7 +187,7 @@ class CpMode(Mode):
             unconfirmed, requests.unconfirmed = requests.unconfirmed, {}
             for number in unconfirmed:
                 if number in self._replicas.groups:
-                    self._replicas.groups[number].tick(now, output)
+                    self._replicas.tick(number, now, output)
             self._replicas.perform(output, now, out)
             if not output.reads and not output.lost_reads:
                 return

@@ -289,6 +289,13 @@ class Replicas:
         self._on_applied(group, first, applied.outcomes, now, out)
         group.applied(output)
 
+    def tick(self, number: int, now: float, output: Output) -> None:
+        """Have a group ask about new reads at once; with that it may append the entry that admits a learner."""
+        group = self.groups[number]
+        group.tick(now, output)
+        if group.log.is_unsynced(self.engine.durable_lsn):
+            self.changed(number)
+
     def changed(self, number: int) -> None:
         """Take note that a group may have written to the log."""
         self._unsynced[number] = None
