@@ -158,6 +158,13 @@ def _watches(context: ModeContext, served: ServedModes) -> Watches:
     )
 
 
+def _wishes(config: NodeConfig, context: ModeContext) -> Wishes:
+    configured = config.configured or config.keyspaces
+    return Wishes(
+        context.keyspaces, context.links, cluster=config.cluster, leader_dc=config.leader_dc, configured=configured
+    )
+
+
 def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float]:
     jobs = {GOSSIP_JOB: config.gossip_seconds}
     for mode in modes.values():
@@ -207,7 +214,7 @@ def assemble(
         rng=Random(f"topology {config.name} {identity.node_id} {identity.incarnation}"),
         links=links,
         modes=served.modes,
-        wishes=Wishes(keyspaces, links),
+        wishes=_wishes(config, context),
         metrics=metrics,
     )
     node = Node(

@@ -247,6 +247,7 @@ def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 @app.command()
 def start(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Start one stopped node and wait until it is ready."""
+    from kvbus.local.departures import departed, newest_document
     from kvbus.local.launch import readiness, start_stopped, wait_until_ready
 
     with failures_shown(output):
@@ -259,9 +260,9 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
             after(place, name, f"{name} is running already{fix}", output)
             return
         try:
-            others = [
-                each for each in place.nodes() if each.name != name and each.is_running() and not each.is_paused()
-            ]
+            nodes = place.nodes()
+            absent = {name, *(each.name for each in departed(nodes, newest_document(nodes)))}
+            others = [each for each in nodes if each.name not in absent and each.is_running() and not each.is_paused()]
             faults = _faults_at(folder, others)
             with waiting("starting") as progress:
                 # Links that are cut on purpose will not come up, however long one waits.

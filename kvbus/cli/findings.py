@@ -74,6 +74,8 @@ def _refusals(found: Survey) -> Iterator[Finding]:
             led = {partition for account in accounts for partition in _led(account)}
             refused = {"reads and writes": len(owners) - len(led)}
             why = "no majority of their copies has a leader"
+            if any(node.is_witness and found.accounts[node.name].stats.get("cp_leaders") for node in found.members):
+                why += " that has their newest writes; start the members that are down"
         else:
             refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
             why = "too few of their copies can be reached"
@@ -84,9 +86,10 @@ def _refusals(found: Survey) -> Iterator[Finding]:
 
 
 def _led(account: Account) -> list[int]:
-    """Return the partitions whose leader a node knows."""
+    """Return the partitions whose leader a node knows; a witness that leads serves nobody."""
     leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
-    return [partition for partition, leader in enumerate(leaders) if leader is not None]
+    nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
+    return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
 
 
 def _refused(
@@ -132,7 +135,9 @@ def _missing_copies(found: Survey) -> Iterator[Finding]:
             if found.accounts[node.name].stats.get(stat):
                 about = "member" if stat == "engine_read_only" else "copies"
                 yield Finding(about, node.name, f"{node.name} {said}")
-    made_anew = Counter(taker for _, giver, taker in moving_replicas(found.topology) if giver is None)
+    nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
+    moves = moving_replicas(found.topology)
+    made_anew = Counter(taker for _, giver, taker in moves if giver is None or nodes[giver]["status"] == "gone")
     for taker, count in made_anew.items():
-        name = str(cast("Sequence[Mapping[str, object]]", found.topology["nodes"])[taker]["name"])
+        name = str(nodes[taker]["name"])
         yield Finding("copies", name, f"{name} is still to get {count} new copies of partitions")

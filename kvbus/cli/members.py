@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Annotated, cast
@@ -60,7 +61,7 @@ def add(
 def leave(
     name: NameArgument,
     lost: Annotated[
-        bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. It may be off already.")
+        bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. NAME may be n3,n4.")
     ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
@@ -77,14 +78,19 @@ def leave(
                 raise ConfigError(f"{name} has left already")
         elif not _order(folder, connect, "leave", fields, preview, output):
             return
+        elif not lost and _is_away(folder, connect, name):
+            complain(
+                f"{name} does not answer, so its data wait for it; if it will not come back: kvbus leave {name} --lost"
+            )
         with _going_on(f"{name} goes on leaving"):
             moved = _wait_for_data(folder, connect, timeout, leaving=name)
         is_gone = moved or _has_left(folder, connect, name)
-        local = _removed_here(folder, connect, name) if is_gone else None
+        local = [_removed_here(folder, connect, each) for each in name.split(",")] if is_gone else []
+        folders = " ".join(str(node.folder) for node in local if node is not None)
         if output is Output.JSON:
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
-            end = f" and was stopped; its folder can be deleted: {local.folder}" if local else _FOR_GOOD
+            end = f" and was stopped; its folder can be deleted: {folders}" if folders else _FOR_GOOD
             say(f"{name} has left{end}")
             if not moved:
                 say(f"the others are still making copies of what it had; {_SEE}")
@@ -119,7 +125,12 @@ def weight(
 
 def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        return name in {node.name for node in link.nodes} - {node.name for node in link.members}
+        return set(name.split(",")) <= {node.name for node in link.nodes} - {node.name for node in link.members}
+
+
+def _is_away(folder: Path | None, connect: str | None, name: str) -> bool:
+    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        return any(node.name == name and node.status != "up" for node in link.members)
 
 
 @contextmanager
@@ -164,13 +175,14 @@ def _print_preview(link: Connection, reply: Mapping[str, object], output: Output
 def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
     """Wait until no data are on their way, and ``leaving`` is no member any more; say whether that is so."""
     give_up = monotonic() + timeout
-    most = 0
+    most, leaving_at = 0, inf
     with waiting("moving", "replicas") as progress:
         while True:
             try:
                 with connected(folder, connect, DEFAULT_KEYSPACE) as link:
                     left = len(moving_replicas(link.topology))
-                    members = [node.name for node in link.members]
+                    members = {node.name: node.is_leaving for node in link.members}
+                    epoch = cast("int", link.topology["epoch"])
             except ClientError as error:
                 # Whom it asked may be the one that leaves.
                 if monotonic() > give_up:
@@ -181,6 +193,12 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
                 progress(most - left, most)
                 if not left and leaving not in members:
                     return True
+                if leaving in members and members[leaving]:
+                    leaving_at = epoch
+                elif leaving in members and epoch > leaving_at:
+                    raise ConfigError(
+                        f"{leaving} stays, as another member was lost meanwhile; add a node and ask again"
+                    )
             if monotonic() > give_up:
                 return False
             sleep(_POLL_SECONDS)

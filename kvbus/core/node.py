@@ -92,7 +92,7 @@ class Node:
         self.engine = engine
         self.limits = limits
         self.metrics = metrics
-        self.stopping = False
+        self.stopping = self._is_closed = False
         # Until the first links are up: alone, this node would say that keys are absent which others have.
         self.starting = True
         self._alone_at = inf
@@ -128,6 +128,7 @@ class Node:
         if self._membership is not None and (is_about_members or tick.now >= self._membership.due):
             count = len(self.topology.members)
             self._membership.step(tick, out)
+            self._is_closed = self._membership.is_closed
             if tick.is_renewed:
                 self._open_keyspaces(out)
             for member in range(count, len(self.topology.members)):
@@ -158,7 +159,7 @@ class Node:
             self._answer(request, tick, out)
         if self.starting:
             self._hold(tick, out)
-        if self.stopping or self.links.rejected_reason:
+        if self.stopping or self._is_closed or self.links.rejected_reason:
             self._refuse(tick, out)
         if self._only is not None:
             self._only.step(tick, out)
@@ -249,12 +250,10 @@ class Node:
             self._held_requests, self._held_scans, tick.requests, tick.scans = [], [], requests, scans
 
     def _refuse(self, tick: Tick, out: Effects) -> None:
-        rejected_reason = self.links.rejected_reason
-        error = ShuttingDown(
-            f"no other node has taken this one in ({rejected_reason}); ask another one"
-            if rejected_reason
-            else "the node is stopping; ask another one"
-        )
+        reason = "the node is stopping" if self.stopping else "the node is leaving the cluster"
+        if self.links.rejected_reason:
+            reason = f"no other node has taken this one in ({self.links.rejected_reason})"
+        error = ShuttingDown(f"{reason}; ask another one")
         for columns in tick.requests:
             for call, slot in zip(columns.calls, columns.slots, strict=True):
                 if not call.refuse(slot, error):

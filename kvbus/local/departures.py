@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.local.folder import LocalNode
+from kvbus.local.toml_text import toml_text
+from kvbus.settings import read_toml
 from kvbus.topology_file import document_in
 
 
@@ -19,6 +22,21 @@ def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
 def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[LocalNode]:
     """Return the nodes that have left the cluster, which would refuse to start."""
     return [] if document is None else [node for node in nodes if document.named(node.name) is None]
+
+
+def renew_join(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
+    """Have a node whose data directory knows no members ask today's, where those in its file may be gone."""
+    document = newest_document(nodes)
+    if document is None or newest_document([node]) is not None or not Path(node.config).exists():
+        return
+    others = [each for each in nodes if each.name != node.name and document.named(each.name) is not None]
+    settings = read_toml(Path(node.config))
+    cluster = dict(cast("Mapping[str, object]", settings.get("cluster", {})))
+    founders = {founder.name for founder in document.founders}
+    if others and ("join" in cluster or founders.isdisjoint(each.name for each in others)):
+        cluster.pop("initial_members", None)
+        cluster["join"] = [each.client for each in sorted(others, key=lambda each: not each.is_running())]
+        Path(node.config).write_text(toml_text({**settings, "cluster": cluster}), encoding="utf-8")
 
 
 def _document(node: LocalNode) -> Document | None:

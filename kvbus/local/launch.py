@@ -12,6 +12,7 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.errors import ConfigError, KvbusError
+from kvbus.local.departures import renew_join
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.local.ports import check_ports
 from kvbus.local.process import last_line, spawn
@@ -58,12 +59,13 @@ def start_stopped(place: ClusterFolder, name: str) -> Started | None:
     """
     place.node(name)  # Nothing is made where there is no cluster.
     with place.changing():
-        settled(place)
+        nodes = settled(place)
         node = place.node(name)
         if node.is_running():
             return None
         node.wait_for_end()
         check_ports([node])
+        renew_join(node, nodes)
         started = start(node)
         try:
             place.set_pid(name, started.process.pid)

@@ -38,6 +38,8 @@ def joined(
             "id": 1, "op": "admin.join", "deadline_ms": int(_PATIENCE_SECONDS * 900),
             "name": me.name, "client": me.client, "peer": me.peer, "gossip": me.gossip,
             "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
+            "cluster": config.cluster, "leader_dc": config.leader_dc,
+            "keyspaces": {name: each.mode for name, each in config.keyspaces.items()},
         }
     )  # fmt: skip
     told = dict[str, float]()

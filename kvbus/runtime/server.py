@@ -7,8 +7,10 @@ import gc
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from socket import socket
 from time import monotonic, sleep, time
 
 import structlog
@@ -19,6 +21,7 @@ from kvbus.config_warnings import address_warnings, config_warnings
 from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import STOP_JOB, Node
+from kvbus.core.topology.document import Document
 from kvbus.data_directory import DataDirectory
 from kvbus.errors import ConfigError
 from kvbus.plugins import engine_plugin
@@ -97,19 +100,29 @@ class Server:
             self._event,
             wall_ms=int(time() * 1000),
             wait=sleep,
-            join=partial(joined, config, self._event),
+            join=self._join,
         )
         self._config = self._directory.config
         self._stop = asyncio.Event()
+
+    def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
+        """Become a member, unless this node could not serve as one."""
+        self._listen().close()
+        return joined(self._config, self._event, members, voter)
+
+    def _listen(self) -> socket:
+        """See that all ports are free, and take that of HTTP."""
+        listen, keys = self._config.listen, self._config.keys
+        guards = [Keys(Path(keys)).guard] if keys else []
+        check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *guards)
+        return listen_http(listen.http)
 
     async def run(self) -> int:
         """Serve until told to stop; return the exit code."""
         config = self._config
         listen = Addresses(client=config.listen.client, peer=config.listen.peer, gossip=config.listen.gossip)
         # Nobody is to wait for a long log's recovery only to hear that a port is taken.
-        guards = [Keys(Path(config.keys)).guard] if config.keys else []
-        check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *guards)
-        listener = listen_http(config.listen.http)
+        listener = self._listen()
         worker = ProcessWorker(self._disk.root)
         engine = engine_plugin(config.engine)(
             self._disk,

@@ -363,9 +363,8 @@ class World:
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
         """Carry gossip as the node's other messages: what ends or loses those does so to it."""
-        receiver = self.processes[topic.decode()]
-        connection = self._process_of[me].peers.get(receiver.index)
-        if connection is not None:
+        receiver = self.processes.get(topic.decode())
+        if receiver is not None and (connection := self._process_of[me].peers.get(receiver.index)) is not None:
             self.network.send(connection, True, lambda: receiver.arrivals.gossip.append(frame))
 
     def _send_reply(self, me: NodeIndex, routing_id: bytes, body: bytes) -> None:

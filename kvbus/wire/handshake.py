@@ -100,7 +100,10 @@ class Handshake:
         if hello.to not in ("", own.name):
             return Refusal(f"this is {own.name}, not {hello.to}; correct the address of {hello.to}")
         if hello.epoch > self._epoch and not self._is_member(hello.name):
-            return Refusal(f"{hello.name} has joined under a topology that {own.name} has yet to hear of")
+            return Refusal(
+                f"{hello.name} has joined under a topology that {own.name} has yet to hear of; if no member that it "
+                f"knows is left, start {own.name} with an empty data directory and [cluster] join"
+            )
         if hello.name not in self._members or hello.name == own.name:
             return Refusal(f"{hello.name!r} is no other member of this cluster; correct [cluster] initial_members")
         if not self._is_member(hello.name):

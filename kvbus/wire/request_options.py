@@ -39,7 +39,8 @@ _FIELDS: Mapping[str, frozenset[str]] = {
     WATCH: _COMMON | {"prefix", "partitions", "cursor", "position", "wait_ms"},
     **dict.fromkeys(_ADMIN_OPS, _COMMON),
     "admin.repair": _COMMON | {"partition"},
-    "admin.join": _COMMON | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter"},
+    "admin.join": _COMMON
+    | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter", "cluster", "leader_dc", "keyspaces"},
     "admin.leave": _COMMON | {"name", "lost", "preview"},
     "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts"},
     "admin.weigh": _COMMON | {"name", "weight", "preview"},

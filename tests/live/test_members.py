@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from time import sleep
 
 import pytest
 
 from kvbus import Client
+from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.ports import free_base_port
 
@@ -63,6 +66,23 @@ def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grow
     assert grown.names == ["n1", "n3", "new"]
     with Client(grown.addresses) as client:
         assert {getattr(reply, "value", reply) for reply in client.get_many([f"k{n}" for n in range(50)])} == {b"v"}
+
+
+@pytest.mark.long
+def test_the_last_first_member_comes_back_empty_while_nodes_that_have_left_still_run(tmp_path: Path) -> None:
+    with local_cluster(tmp_path / "c", nodes=2, settings="[cluster]\nreplicas = 2\n") as cluster:
+        with Client(cluster.addresses) as client:
+            client.put("key", "value")
+        for name in ("new", "newer"):
+            cluster.command("add", name, "--timeout", _PATIENCE)
+        kvbus(cluster, "leave", "n2", "--timeout", _PATIENCE, "--connect", cluster.node("new").client)
+        cluster.command("stop", "n1")
+        # A new data directory's first incarnation comes from the clock.
+        sleep(2 * INCARNATION_SECONDS)
+        shutil.rmtree(data := cluster.folder / "n1" / "data")
+        data.mkdir()
+        cluster.command("start", "n1")
+        assert "value" in run_kvbus("get", "key", "--connect", cluster.node("n1").client).stdout
 
 
 def test_a_node_that_cannot_join_leaves_nothing_behind(tmp_path: Path) -> None:

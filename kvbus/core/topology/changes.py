@@ -32,7 +32,7 @@ def joined(document: Document, member: Member, voter: str) -> Document:
     """Take in a node, or note where a member is and with which data directory; it keeps the weight that it has.
 
     Raises:
-        BadRequest: it would hold nothing, as no copies go to its data centre.
+        BadRequest: it would hold nothing, as no copies go to its data centre; or the one that it was in needs it.
     """
     node = document.named(member.name)
     if node is not None:
@@ -43,8 +43,10 @@ def joined(document: Document, member: Member, voter: str) -> Document:
         if entry.member == member and entry.voter == voter:
             return document
         entries = document.with_entry(node, replace(entry, member=member, voter=voter))
-        is_placed_anew = (member.dc, member.rack) != (entry.member.dc, entry.member.rack)
-        return _towards(document, entries) if is_placed_anew else replace(document.next(), entries=entries)
+        if (member.dc, member.rack) == (entry.member.dc, entry.member.rack):
+            return replace(document.next(), entries=entries)
+        cause, fix = f"with {member.name} in {member.dc!r}", f'take [node] dc = "{entry.member.dc}"'
+        return _with_all_copies(document, _towards(document, entries), cause, fix)
     _refuse_empty_place(document, member)
     return _towards(document, (*document.entries, Entry(member=member, voter=voter)))
 
@@ -53,10 +55,12 @@ def weighed(document: Document, name: str, weight: float) -> Document:
     """Have a member hold another share.
 
     Raises:
-        BadRequest: there is no such member.
+        BadRequest: there is no such member, or it is a witness.
     """
     node = _member(document, name)
     entry = document.entries[node]
+    if entry.member.witness:
+        raise BadRequest(f"{name} is a witness, which holds no data; name another member")
     if entry.member.weight == weight:
         return document
     return _towards(document, document.with_entry(node, replace(entry, member=replace(entry.member, weight=weight))))
@@ -74,33 +78,55 @@ def leaving(document: Document, name: str) -> Document:
     if entry.is_leaving:
         return document
     after = _towards(document, document.with_entry(node, replace(entry, is_leaving=True)))
-    if len(after.goal[0]) < len(document.goal[0]):
-        raise BadRequest(
-            f"without {name} there would be {len(after.goal[0])} copies of each key instead of "
-            f"{len(document.goal[0])}; add a node first"
-        )
-    return after
+    return _with_all_copies(document, after, f"without {name}", "add a node first")
 
 
 def lost(document: Document, name: str) -> Document:
-    """Give up a member for good: nothing is taken from it any more.
+    """Give up members for good, whose names commas divide: nothing is taken from them any more.
 
     Raises:
-        BadRequest: there is no such member, or it holds the only copies.
+        BadRequest: there is no such member, or they hold the only copies.
     """
-    if document.named(name) is None and any(entry.member.name == name for entry in document.entries):
-        return document
-    node = _member(document, name)
-    _refuse_witness(document.entries[node].member)
-    if any(row == (node,) for row in document.owners):
-        raise BadRequest(f"{name} has the only copy of some keys; start it again, or make a new cluster")
+    after = document
+    for each in name.split(","):
+        if after.named(each) is not None or all(entry.member.name != each for entry in after.entries):
+            after = _lost(replace(after, epoch=document.epoch), _member(after, each))
+    return after
+
+
+def _lost(document: Document, node: NodeIndex) -> Document:
+    member = document.entries[node].member
+    _refuse_witness(member)
+    if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
+        raise BadRequest(f"{member.name} has the only copy of some keys; start it again, or make a new cluster")
     after = _towards(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
+    for other in document.living():
+        if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
+            # Who was leaving stays where its copies have nowhere else to go.
+            kept = _towards(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
+            after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
+    # What it was taking over is a lost replica like its others; what it was giving comes from the other owners.
+    moves = {
+        partition: move._replace(giver=None) if move.giver == node else move
+        for partition, move in document.moves.items()
+        if move.taker != node
+    }
+    if moves != document.moves:
+        after = replace(after, moves=moves, least=after.epoch)
     if len(after.goal[0]) == len(document.goal[0]):
         return after
     # Nobody is left to take its replicas.
     owners = tuple(tuple(owner for owner in row if owner != node) for row in document.owners)
-    moves = {partition: move for partition, move in document.moves.items() if move.taker != node}
-    return replace(after, owners=owners, moves=moves, least=after.epoch)
+    return replace(after, owners=owners, least=after.epoch)
+
+
+def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
+    """Say whether ``node`` has a part in a partition's last replica; one that is moving needs both its ends."""
+    move = document.moves.get(partition)
+    living = [owner for owner in document.owners[partition] if not document.entries[owner].is_gone]
+    replicas = [{owner} if move is None or owner != move.taker else {owner, move.giver} for owner in living]
+    replicas = [each for each in replicas if None not in each]
+    return bool(replicas) and all(node in each for each in replicas)
 
 
 def wanted(document: Document, node: NodeIndex) -> list[int]:
@@ -204,6 +230,14 @@ def _member(document: Document, name: str) -> NodeIndex:
 def _refuse_empty_place(document: Document, member: Member) -> None:
     if isinstance(document.replicas, Mapping) and member.dc not in document.replicas and not member.witness:
         raise BadRequest(f"no copies go to {member.dc!r}; take for [node] dc one of {', '.join(document.replicas)}")
+
+
+def _with_all_copies(document: Document, after: Document, cause: str, fix: str) -> Document:
+    if len(after.goal[0]) < len(document.goal[0]):
+        raise BadRequest(
+            f"{cause} there would be {len(after.goal[0])} copies of each key instead of {len(document.goal[0])}; {fix}"
+        )
+    return after
 
 
 def _refuse_witness(member: Member) -> None:

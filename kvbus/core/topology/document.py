@@ -85,30 +85,41 @@ class Document:
         """Return who decides the next document.
 
         These are the owners of partitions, as a new node might never start, and witnesses; of an even number all but
-        the last, who would only be one more to wait for. The first change needs all members: earlier versions know no
-        documents.
+        the last owner, who would only be one more to wait for. The first change needs all members: earlier versions
+        know no documents.
         """
         if self.epoch == 1:
             return self.living()
         owners = sorted({node for row in self.owners for node in row if not self.entries[node].is_gone})
-        owners += [node for node in self.living() if self.entries[node].member.witness]
-        return owners if len(owners) % 2 else owners[:-1]
+        witnesses = [node for node in self.living() if self.entries[node].member.witness]
+        if isinstance(self.replicas, Mapping) and len(self.replicas) + len(witnesses) > 2:
+            owners = self._by_copies(owners, self.replicas)
+        return (owners if (len(owners) + len(witnesses)) % 2 else owners[:-1]) + witnesses
+
+    def _by_copies(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
+        """Give each data centre votes by its copies, however many nodes it has: so its loss leaves a majority."""
+        sites = {dc: [node for node in owners if self.entries[node].member.dc == dc] for dc in replicas}
+        times = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
+        chosen = sorted((nodes[: times * replicas[dc]] for dc, nodes in sites.items()), key=len)
+        return [node for nodes in chosen for node in nodes] or owners
 
     def is_decided_by(self, answers: Mapping[NodeIndex, str], after: Document | None) -> bool:
         """Say whether the members that answered, each with its ``voter`` name, are enough to decide ``after``.
 
         Where too few are known by their memories all must answer, but for one that ``after`` gives up or replaces: of
-        three or more, two such sets still have a member in common.
+        three or more, two such sets still have a member in common. The first change, before which nobody is known, may
+        do that to any minority.
         """
         voters = self.voters()
         sound = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
         if len(sound) > len(voters) // 2:
             return True
         silent = [node for node in voters if node not in answers]
-        if len(silent) != 1 or len(voters) < 3 or after is None:
+        if after is None or 2 * len(silent) >= len(voters) or (len(silent) > 1 and self.epoch > FIRST_EPOCH):
             return not silent
-        before, then = self.entries[silent[0]], after.entries[silent[0]]
-        return then.is_gone or then.voter != before.voter
+        return all(
+            after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent
+        )
 
     def next(self) -> Document:
         """Return the following document, in which all is as it was."""

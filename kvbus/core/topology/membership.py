@@ -16,6 +16,7 @@ from random import Random
 from kvbus.core.gossip import GOSSIP_JOB
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
+from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
@@ -81,6 +82,8 @@ class Membership:
         self._pace = Pace()
         # When a step is wanted whatever arrives.
         self.due = inf
+        # Whether clients are sent to other nodes, as this one is about to be gone.
+        self.is_closed = False
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Take what is about the topology out of the tick; ``tick.is_renewed`` says whether there is a newer one."""
@@ -121,6 +124,8 @@ class Membership:
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
             raise Unsupported(f"keyspaces of mode {', '.join(fixed)} cannot move to other nodes yet")
+        if fields.get("lost") is True:
+            self._refuse_stale_majority(wish(self._paxos.kept.document))
         if fields.get("preview") is True:
             call.fields = {"moving": changes.moving(wish(self._paxos.kept.document))}
             self._previews.append(call)
@@ -131,7 +136,25 @@ class Membership:
             raise BadRequest("deadline_ms must be a positive number")
         done = partial(self._done, call)
         self._paxos.changes.append(Change(wish, done, now + deadline_ms / 1000))
+        # This node's own wish has no deadline, and may wait for the very member that is to be given up.
+        self._paxos.changes.sort(key=lambda change: change.deadline == inf)
         self.due = now
+
+    def _refuse_stale_majority(self, after: Document) -> None:
+        """Keep large Raft groups from shrinking before those who stay have what was agreed on with the lost members.
+
+        Replicas that lack it could be a majority then. A leader with data among those who stay has it all.
+        """
+        topology, mode = self._topology, self._modes.get("cp")
+        if mode is None or len(after.owners[0]) == len(topology.owners[0]) or len(topology.raft_voters[0]) < 4:
+            return
+        lost = topology.living & ~mask_of(after.living())
+        unfit = topology.witnesses | (lost if lost.bit_count() > 1 else 0)
+        if mode.status()["groups_without_leader"] or mask_of(list(mode.leaders().values())) & unfit:
+            raise BadRequest(
+                "the members that stay may lack acknowledged writes of CP keyspaces; stop the lost ones, start all "
+                "others, and ask again when kvbus check names no CP keyspace"
+            )
 
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
         self._asked.append((call, outcome))
@@ -158,6 +181,7 @@ class Membership:
             return
         self._topology.renew(document)
         self._links.grow(len(document.entries))
+        self.is_closed = self.is_closed and document.entries[self._me].is_leaving
         tick.is_renewed = out.is_renewed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
@@ -192,8 +216,12 @@ class Membership:
         if over or ready:
             return partial(changes.progressed, taker=me, over=over, ready=ready)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
-            after = changes.gone(document, me)
-            return None if after is document else partial(changes.gone, node=me)
+            if changes.gone(document, me) is document:
+                return None
+            # Its links end with its membership, and with them all that it has asked of others for its clients.
+            self.is_closed = True
+            if not any(mode.pending() for mode in modes):
+                return partial(changes.gone, node=me)
         return None
 
     def stats(self) -> dict[str, int]:

@@ -24,9 +24,22 @@ Wish = Callable[[Document], Document]
 
 
 class Wishes:
-    """``keyspaces`` are those that this node serves by now, ``links`` tell which members run."""
+    """``keyspaces`` are those that this node serves by now, ``links`` tell which members run.
 
-    def __init__(self, keyspaces: Mapping[str, Keyspace], links: Links) -> None:
+    ``cluster``, ``leader_dc`` and the ``configured`` keyspaces are those of its file: who joins needs the same.
+    """
+
+    def __init__(
+        self,
+        keyspaces: Mapping[str, Keyspace],
+        links: Links,
+        *,
+        cluster: str,
+        leader_dc: str,
+        configured: Mapping[str, Keyspace],
+    ) -> None:
+        self._cluster, self._leader_dc = cluster, leader_dc
+        self._modes = {name: keyspace.mode for name, keyspace in configured.items()}
         self._keyspaces = keyspaces
         self._links = links
 
@@ -40,6 +53,7 @@ class Wishes:
         if op == "admin.keyspace":
             return partial(changes.opened, keyspace=self._keyspace(name, fields))
         if op == "admin.join":
+            self._refuse_stranger(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
             dc, rack = _text(fields, "dc", "dc1"), _text(fields, "rack", "r1")
             member = Member(
@@ -49,6 +63,17 @@ class Wishes:
         if op == "admin.weigh":
             return partial(changes.weighed, name=name, weight=_weight(fields))
         return partial(changes.lost if fields.get("lost") is True else changes.leaving, name=name)
+
+    def _refuse_stranger(self, fields: Mapping[str, object]) -> None:
+        """Keep out a node whose file differs from the members': most of these they would refuse a link."""
+        if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
+            raise BadRequest(f"this is cluster {self._cluster!r}, not {cluster[:64]!r}; correct [cluster] name or join")
+        if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
+            fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "leave leader_dc out"
+            raise BadRequest(f"it would hand leaderships to other nodes than the members do; {fix}")
+        if fields.get("keyspaces", self._modes) != self._modes:
+            sections = ", ".join(f'[keyspaces.{name}] mode = "{mode}"' for name, mode in self._modes.items())
+            raise BadRequest(f"the members' files have other keyspaces; write these and no others: {sections}")
 
     def _join(self, member: Member, voter: str, document: Document) -> Document:
         node = document.named(member.name)

@@ -135,8 +135,11 @@ class AntiEntropy:
             self.exchange(peer, out, urgent=True)
 
     def end_filling(self, out: Effects) -> None:
-        """Answer reads again if all that others have of this node's copies is here."""
-        if self._filling.is_over():
+        """Answer reads again if all that others have of this node's copies is here.
+
+        What it has given away is not filled, and who takes that over has to hear so.
+        """
+        if self._filling.is_over() and all(move.giver != self._me for move in self._topology.state.moves.values()):
             self._replica.is_filling, out.filled = False, True
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
@@ -296,8 +299,9 @@ class AntiEntropy:
 
     def _give_changed(self, head: bytes) -> Work:
         name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
+        lacks = frames.LACKS if self._replica.is_filling else b""
         yield from self._give(sorted(keys))
-        return name
+        return name + lacks
 
     def _hand_off(self, missed: list[bytes]) -> Work:
         # An answer waits until the peer's own link is up, and an acknowledgement before that would be lost.

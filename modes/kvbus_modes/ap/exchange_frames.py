@@ -29,6 +29,10 @@ IN_WORK = 1
 """Flag of ANSWER: it is still being made."""
 CANNOT_READ = 2
 """Flag of ANSWER: the copy that was asked about is damaged."""
+NAME_BYTES = 16
+"""Of a list of written keys."""
+LACKS = b"\1"
+"""Behind the name in the answer to CHANGED: the copy is being filled, so other owners may have what it has not."""
 NO_MORE = BUCKET_COUNT
 """Behind the buckets that differ: these are all. Earlier versions take it for a bucket without keys."""
 

@@ -8,13 +8,13 @@ taken over      the last owner, which counts no more, has sent what was written 
                 of that, both copies are compared once more
 ==============  ==================================================================================================
 
-Where the last owner is lost, all others are compared with instead. Both phases begin anew after whatever broke them
-off, and then cost only what is still missing.
+Where the last owner is lost or being filled, all others are compared with. Both phases begin anew after whatever broke
+them off, and then cost only what is still missing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
@@ -22,9 +22,9 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import giver_of, wanted
 from kvbus.core.types import NodeIndex
-from kvbus_modes.ap.anti_entropy import AntiEntropy, Step
+from kvbus_modes.ap.anti_entropy import AntiEntropy
 from kvbus_modes.ap.background import Ask, Background, Work
-from kvbus_modes.ap.exchange_frames import CHANGED, numbers
+from kvbus_modes.ap.exchange_frames import CHANGED, LACKS, NAME_BYTES, numbers
 from kvbus_modes.ap.ownership import Ownership
 
 _COPY, _TAKE_OVER = "copy", "take over"
@@ -60,6 +60,8 @@ class Moving:
         # A copy that is not to stay here is removed.
         self._lists = {each: self._lists.get(each, {}) for each in (*lacks, *wanted(self._topology.state, self._me))}
         self._heard = {partition: self._heard.get(partition, set()) for partition in lacks}
+        for partition in list(lacks):
+            self._end_if_heard(partition)
         for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
             self._start(_TAKE_OVER, peer, self._take_over(peer), out)
         missing = [each for each in wanted(self._topology.state, self._me) if each not in self.copied]
@@ -73,11 +75,11 @@ class Moving:
 
     def _sources(self, partition: int) -> list[NodeIndex]:
         """Return whom to compare with before this node counts for a partition."""
-        giver = self._ownership.lacks.get(partition)
-        if giver is not None:
+        giver, heard = self._ownership.lacks.get(partition), self._heard.get(partition, ())
+        if giver is not None and giver not in heard:
             return [giver]
-        heard = self._heard.get(partition, ())
-        return [owner for owner in self._topology.owners[partition] if owner != self._me and owner not in heard]
+        others = self._topology.living & ~(1 << self._me)
+        return [owner for owner in self._topology.owners[partition] if others >> owner & 1 and owner not in heard]
 
     def _giver(self, partition: int) -> NodeIndex | None:
         """Return whom to copy a partition from: who gives it away, or else any owner."""
@@ -99,16 +101,23 @@ class Moving:
 
     def _take_over(self, peer: NodeIndex) -> Work:
         for partition in list(self._ownership.lacks):
-            if peer in self._sources(partition):
-                yield from self._get_rest(peer, partition)
+            if partition in self._ownership.lacks and peer in self._sources(partition):
+                is_whole = yield from self._get_rest(peer, partition)
                 self._heard.setdefault(partition, set()).add(peer)
-                if partition in self._ownership.lacks and not set(self._sources(partition)) - {peer}:
-                    self._ownership.has_taken(partition)
-                    self.copied.discard(partition)
+                self._end_if_heard(partition, is_whole and self._ownership.lacks.get(partition) == peer)
         return b""
 
-    def _get_rest(self, peer: NodeIndex, partition: int) -> Step:
+    def _end_if_heard(self, partition: int, has_all: bool = False) -> None:
+        if partition in self._ownership.lacks and (has_all or not self._sources(partition)):
+            self._ownership.has_taken(partition)
+            self.copied.discard(partition)
+
+    def _get_rest(self, peer: NodeIndex, partition: int) -> Generator[Ask | None, bytes, bool]:
+        """Get what ``peer`` has and this copy lacks; say whether ``peer`` lacks nothing of what it had itself."""
+        is_whole = True
         for keyspace in list(self._keyspaces.values()):
-            name = self._lists.get(partition, {}).get((peer, keyspace.space))
-            if name is None or name != (yield Ask(CHANGED, keyspace.space, numbers([partition]))):
+            name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
+            is_whole = is_whole and name[NAME_BYTES:] != LACKS
+            if name != self._lists.get(partition, {}).get((peer, keyspace.space)):
                 yield from self._anti_entropy.level(keyspace, partition)
+        return is_whole

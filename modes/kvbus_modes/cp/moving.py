@@ -129,15 +129,18 @@ class Moving:
 
     def _copy(self, number: int, place: int) -> None:
         """Begin to copy a replica, unless the rest of an earlier one is yet to be removed."""
-        known = self.taking.copies.get(number)
-        if (known is None or known.place != place) and number not in self.giving.left_over:
+        known, is_moving = self.taking.copies.get(number), self._giver(number) is not None
+        if known is not None and known.place == place:
+            # Its giver may have been given up since.
+            known.is_moving = is_moving
+        elif number not in self.giving.left_over:
             self.giving.absent.pop(number, None)
             log = self._log_of(number, place)
             if log.learner and not log.applied:
                 # The rest of one that was removed by a process that has ended.
                 with suppress(ReadOnly, CorruptionError):
                     self._snapshots.drop(number)
-            self.taking.copies[number] = Copy(log, place, is_moving=self._giver(number) is not None)
+            self.taking.copies[number] = Copy(log, place, is_moving=is_moving)
 
     def _sources(self) -> dict[int, Sequence[NodeIndex]]:
         givers = {number: self._giver(number) for number in self.taking.copies}

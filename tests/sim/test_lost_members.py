@@ -1,0 +1,250 @@
+"""Members are given up, emptied or leave at the worst moments of a move: it ends, and all copies are there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from random import Random
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
+from kvbus.sites import Sites
+from kvbus_modes.cp import log_budget
+from tests.sim.test_members import KEYS, SPACES, ask, end_moves, missing, refusal, world_of, write
+
+
+def order(world: World, near: str, op: str, **fields: object) -> None:
+    assert (reply := ask(world, near, f"admin.{op}", **fields))["ok"], reply
+
+
+def changed_before(nodes: int, seed: int) -> World:
+    world = world_of(nodes, seed)
+    order(world, "n1", "weigh", name="n1", weight=1.001)
+    end_moves(world)
+    write(world, "n1", b"1")
+    return world
+
+
+def assert_each_can_be_spared(world: World, value: bytes) -> None:
+    end_moves(world)
+    world.settle()
+    for name in world.members():
+        world.kill(name)
+        world.timeline.run(5)
+        assert missing(world, next(each for each in world.members() if each != name), value) == []
+        world.start(name)
+        world.settle()
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("end", ["taker", "giver"])
+def test_a_move_ends_when_one_of_its_ends_is_given_up_while_the_replica_changes_hands(end: str, seed: int) -> None:
+    world = changed_before(4, seed)
+    world.join("n5")
+    world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
+    name = world.name_of(getattr(Random(seed).choice(list(world.topology.state.moves.values())), end))
+    world.timeline.run(seed * 0.01)
+    world.kill(name)
+    world.timeline.run(3)
+    order(world, "n2" if name == "n1" else "n1", "leave", name=name, lost=True)
+    assert_each_can_be_spared(world, b"1")
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_dead_node_that_was_told_to_leave_can_be_given_up(seed: int) -> None:
+    world = changed_before(4, seed)
+    world.kill("n4")
+    world.timeline.run(5)
+    order(world, "n1", "leave", name="n4")
+    world.timeline.run(3)
+    order(world, "n1", "leave", name="n4", lost=True)
+    assert_each_can_be_spared(world, b"1")
+
+
+def test_a_node_that_was_leaving_stays_where_the_loss_of_another_one_leaves_too_few() -> None:
+    world = changed_before(4, 1)
+    order(world, "n1", "leave", name="n3")
+    world.kill("n4")
+    order(world, "n1", "leave", name="n4", lost=True)
+    assert_each_can_be_spared(world, b"1")
+    assert world.members() == ["n1", "n2", "n3"]
+
+
+def test_a_node_that_dies_right_after_the_first_change_can_be_given_up() -> None:
+    world = world_of(4, 1)
+    order(world, "n1", "weigh", name="n1", weight=1.001)
+    world.kill("n3")
+    world.timeline.run(5)
+    order(world, "n4", "leave", name="n3", lost=True)
+    end_moves(world)
+
+
+def test_two_lost_nodes_of_a_cluster_that_never_changed_are_given_up_together() -> None:
+    world = World(5, seed=1, partitions=16)
+    world.settle()
+    world.client("n1").put_many(dict.fromkeys(KEYS, b"1"), w=3)
+    world.kill("n4")
+    world.kill("n5")
+    world.timeline.run(3)
+    assert "kvbus leave n4,n5 --lost" in refusal(ask(world, "n1", "admin.leave", name="n4", lost=True))[1]
+    order(world, "n1", "leave", name="n4,n5", lost=True)
+    end_moves(world)
+    assert [world.client("n2").get(key, r=3).values for key in KEYS] == [[b"1"]] * len(KEYS)
+
+
+def test_a_lost_data_centre_is_given_up_and_built_anew() -> None:
+    world = with_a_witness()
+    write(world, "n1", b"1")
+    world.kill("n3")
+    world.kill("n4")
+    world.timeline.run(8)
+    order(world, "n1", "leave", name="n3,n4", lost=True)
+    end_moves(world)
+    write(world, "n2", b"2")
+    for name in ("n6", "n7"):
+        world.join(name)
+        world.timeline.run(10)
+        end_moves(world)
+    world.settle()
+    world.kill("n1")
+    world.kill("n2")
+    world.timeline.run(5)
+    assert missing(world, "n6", b"2") == []
+
+
+def with_a_witness(seed: int = 1) -> World:
+    spaces = {name: Keyspace(name=name, mode=each.mode, n=4) for name, each in SPACES.items()}
+    world = World(5, seed=seed, keyspaces=spaces, sites=Sites.of({"east": 2, "west": 2, "north": "witness"}))
+    world.settle()
+    return world
+
+
+def test_the_data_centre_with_more_nodes_can_be_given_up() -> None:
+    world = with_a_witness()
+    world.join("n6")
+    world.timeline.run(10)
+    end_moves(world)
+    write(world, "n1", b"1")
+    world.settle()
+    for name in ("n1", "n2", "n6"):
+        world.kill(name)
+    world.timeline.run(8)
+    order(world, "n3", "leave", name="n1,n2,n6", lost=True)
+    end_moves(world)
+    assert missing(world, "n3", b"1") == []
+
+
+def test_a_data_centre_is_not_given_up_while_the_other_one_lacks_its_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
+    world = with_a_witness()
+    world.partition("n3,n4 | n1,n2,n5")
+    world.timeline.run(5)
+    for size in (1000, 1001, 1002):
+        write(world, "n1", bytes(size))
+    world.kill("n1")
+    world.kill("n2")
+    world.heal()
+    world.timeline.run(10)
+    assert "may lack acknowledged writes" in refusal(ask(world, "n3", "admin.leave", name="n1,n2", lost=True))[1]
+
+
+def test_a_data_centre_keeps_as_many_nodes_as_it_has_copies() -> None:
+    world = with_a_witness()
+    world.join("n6")
+    world.timeline.run(10)
+    end_moves(world)
+    assert "3 copies" in refusal(ask(world, "n1", "admin.leave", name="n4"))[1]
+    world.kill("n4")
+    world.timeline.run(3)
+    moved = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", dc="east")
+    assert 'dc = "west"' in refusal(moved)[1]
+
+
+def test_neither_end_of_the_move_of_an_only_copy_is_given_up() -> None:
+    world = World(3, seed=1, replicas=1, partitions=8)
+    world.settle()
+    order(world, "n1", "leave", name="n3")
+    world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
+    world.kill("n3")
+    world.timeline.run(3)
+    assert "only copy" in refusal(ask(world, "n1", "admin.leave", name="n3", lost=True))[1]
+
+
+def test_who_takes_over_from_a_node_that_is_being_filled_counts_when_it_has_heard_all_owners() -> None:
+    world = World(5, seed=1, partitions=8)
+    world.settle()
+    order(world, "n1", "weigh", name="n1", weight=1.001)
+    end_moves(world)
+    keys = [b"%d" % each for each in range(200) if {*world.owners("default", b"%d" % each)} >= {"n1", "n2"}]
+    third = next(name for name in world.owners("default", keys[0]) if name not in ("n1", "n2"))
+    keys = [key for key in keys if third in world.owners("default", key)]
+    world.client("n1").put_many(dict.fromkeys(keys, b"old"), w=3)
+    world.timeline.run(20)
+    world.kill(third)
+    world.client("n1").put_many(dict.fromkeys(keys, b"new"), w=2)
+    world.kill("n1")
+    world.kill("n2")
+    world.processes["n1"].disk = MemoryDisk()
+    world.start(third)
+    world.start("n1")
+    world.timeline.run(5)
+    order(world, third, "leave", name="n1")
+    world.timeline.run(45)
+    assert "n1" not in world.owners("default", keys[0])
+    assert {str(ask(world, third, "get", key=key, pr=2).get("values")) for key in keys[:3]} == {"None"}
+    world.start("n2")
+    end_moves(world)
+    assert ask(world, third, "get", key=keys[0], pr=2)["values"] == [b"new"]
+
+
+def test_one_node_grows_to_three_under_nothing_but_reads() -> None:
+    world = World(1, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=8, grows=True)
+    world.settle()
+    client = world.open_plain_client("n1")
+
+    def read(reply: object = None) -> None:
+        client.ask({"op": "get", "key": b"%d" % world.rng.randrange(50), "receipt": True}, read, patience=6)
+
+    world.timeline.run(1)
+    read()
+    for name in ("n2", "n3"):
+        world.join(name)
+        world.timeline.run(5)
+    assert not world.is_moving()
+    assert all(process.node.is_ready() for process in world.processes.values())
+
+
+@pytest.mark.parametrize("keyspace", SPACES)
+def test_a_node_answers_all_that_it_has_begun_before_it_is_gone(keyspace: str) -> None:
+    world = changed_before(4, 1)
+    client, codes = world.open_plain_client("n4"), set[str]()
+
+    def put(reply: Mapping[str, object] | None = None) -> None:
+        if reply is not None:
+            codes.add("ok" if reply["ok"] else refusal(reply)[0])
+        if reply is None or reply["ok"]:
+            client.ask({"op": "put", "ks": keyspace, "key": world.rng.randbytes(1), "value": b"2"}, put, patience=6)
+
+    order(world, "n1", "leave", name="n4")
+    for _ in range(4):
+        put()
+    end_moves(world)
+    world.timeline.run(7)
+    assert codes == {"ok", "shutting_down"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "fix"),
+    [
+        ({"cluster": "staging"}, "[cluster] name"),
+        ({"leader_dc": "east"}, "leave leader_dc out"),
+        ({"keyspaces": {"default": "ap"}}, '[keyspaces.agreed] mode = "cp"'),
+    ],
+)
+def test_a_node_that_no_member_would_link_to_is_not_taken_in(fields: dict[str, object], fix: str) -> None:
+    world = world_of(3, 1)
+    reply = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", **fields)
+    assert fix in refusal(reply)[1]
+    assert world.members() == ["n1", "n2", "n3"]
