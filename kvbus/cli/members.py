@@ -181,7 +181,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
             try:
                 with connected(folder, connect, DEFAULT_KEYSPACE) as link:
                     left = len(moving_replicas(link.topology))
-                    members = {node.name: node.is_leaving for node in link.members}
+                    members: dict[str | None, bool] = {node.name: node.is_leaving for node in link.members}
                     epoch = cast("int", link.topology["epoch"])
             except ClientError as error:
                 # Whom it asked may be the one that leaves.
@@ -193,7 +193,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
                 progress(most - left, most)
                 if not left and leaving not in members:
                     return True
-                if leaving in members and members[leaving]:
+                if members.get(leaving):
                     leaving_at = epoch
                 elif leaving in members and epoch > leaving_at:
                     raise ConfigError(

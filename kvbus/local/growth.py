@@ -12,7 +12,7 @@ from typing import cast
 
 from kvbus.config import NodeConfig, load_config
 from kvbus.errors import ConfigError
-from kvbus.local.departures import newest_document
+from kvbus.local.departures import departed, newest_document
 from kvbus.local.folder import PORTS_A_NODE, ClusterFolder, LocalNode, planned_node
 from kvbus.local.launch import Started, start, wait_until_ready
 from kvbus.local.ports import check_ports
@@ -76,13 +76,14 @@ def stop_for_good(place: ClusterFolder, name: str) -> LocalNode:
 
 
 def _begun(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> Started:
-    running = [node for node in nodes if node.is_running() and not node.is_paused()]
+    gone = departed(nodes, newest_document(nodes))
+    running = [node for node in nodes if node.is_running() and not node.is_paused() and node not in gone]
     if not running:
         raise ConfigError(f"no node runs; start them: kvbus cluster up --dir {shell_word(place.folder)}")
     node = _planned(place, nodes, name)
     check_ports([node])
     try:
-        write_joining_config(node, running, nodes)
+        write_joining_config(node, running, [each for each in nodes if each not in gone])
         started = start(node)
     except BaseException:
         rmtree(node.folder, ignore_errors=True)
