@@ -63,6 +63,9 @@ def leave(
     lost: Annotated[
         bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. NAME may be n3,n4.")
     ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --lost: also where CP keyspaces may lose acknowledged writes.")
+    ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
     folder: FolderOption = None,
@@ -70,28 +73,29 @@ def leave(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Have the other nodes take over all that a node holds; then it is no member any more."""
-    fields = {"name": name, **({"lost": True} if lost else {})}
+    name = name.replace(" ", "")
+    fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
     with failures_shown(output):
+        if not lost and (force or "," in name):
+            raise ConfigError("--force and several names are for nodes that will not come back; add --lost")
         # Whoever broke off the wait may ask again when all has moved.
         if _has_left(folder, connect, name):
             if preview:
                 raise ConfigError(f"{name} has left already")
         elif not _order(folder, connect, "leave", fields, preview, output):
             return
-        elif not lost and _is_away(folder, connect, name):
-            complain(
-                f"{name} does not answer, so its data wait for it; if it will not come back: kvbus leave {name} --lost"
-            )
+        elif away := ",".join(each for each in _away(folder, connect) if not lost or each not in name.split(",")):
+            complain(f"data may wait for who does not answer; if that is for good: kvbus leave {away} --lost")
         with _going_on(f"{name} goes on leaving"):
             moved = _wait_for_data(folder, connect, timeout, leaving=name)
         is_gone = moved or _has_left(folder, connect, name)
         local = [_removed_here(folder, connect, each) for each in name.split(",")] if is_gone else []
-        folders = " ".join(str(node.folder) for node in local if node is not None)
         if output is Output.JSON:
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
-            end = f" and was stopped; its folder can be deleted: {folders}" if folders else _FOR_GOOD
-            say(f"{name} has left{end}")
+            for each, node in zip(name.split(","), local, strict=True):
+                end = f" and was stopped; its folder can be deleted: {node.folder}" if node else _FOR_GOOD
+                say(f"{each} has left{end}")
             if not moved:
                 say(f"the others are still making copies of what it had; {_SEE}")
         else:
@@ -128,9 +132,9 @@ def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
         return set(name.split(",")) <= {node.name for node in link.nodes} - {node.name for node in link.members}
 
 
-def _is_away(folder: Path | None, connect: str | None, name: str) -> bool:
+def _away(folder: Path | None, connect: str | None) -> list[str]:
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        return any(node.name == name and node.status != "up" for node in link.members)
+        return [node.name for node in link.members if node.status != "up" and not node.is_witness]
 
 
 @contextmanager

@@ -324,7 +324,7 @@ class Node:
         """Order a comparison of one partition, or of all if it is None; return the nodes (bits) that it is with."""
         if partition is None:
             tick.jobs.append(REPAIR_NOW)
-            return -1
+            return self.topology.living
         if type(partition) is not int or not 0 <= partition < self.topology.partitions:
             raise BadRequest(f"partition must be an integer from 0 to {self.topology.partitions - 1}")
         tick.repairs.append(partition)

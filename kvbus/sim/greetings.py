@@ -20,6 +20,9 @@ class Greetings:
     def greet(self, near: NodeIndex, far: NodeIndex) -> bool:
         """Say near's hello to far, as the peer ports do, and far's welcome to near; a refused one is tried again."""
         greeter, greeted = self._processes[near], self._processes[far]
+        if near >= len(greeted.topology.members) and greeter.config.name in greeted.topology.index:
+            # A real node takes it for the earlier member of that name, and ends the link at its first frame.
+            return False
         hello = greeter.assembly.handshake.hello_to(greeted.config.name)
         refusal = self._judged(greeted, hello, "hello")
         if refusal is not None:

@@ -353,8 +353,8 @@ class World:
                     me, far, greet=partial(self._greetings.greet, me, far), on_change=partial(process.take_link, far)
                 )
             elif far in process.peers and not is_member:
-                process.take_link(far, False)
                 self.network.disconnect(process.peers.pop(far))
+                process.take_link(far, False)
 
     def _send_peer(self, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
         processes = self._process_of

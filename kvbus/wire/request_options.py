@@ -41,7 +41,7 @@ _FIELDS: Mapping[str, frozenset[str]] = {
     "admin.repair": _COMMON | {"partition"},
     "admin.join": _COMMON
     | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter", "cluster", "leader_dc", "keyspaces"},
-    "admin.leave": _COMMON | {"name", "lost", "preview"},
+    "admin.leave": _COMMON | {"name", "lost", "force", "preview"},
     "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts"},
     "admin.weigh": _COMMON | {"name", "weight", "preview"},
     **{op: _COMMON | names for op, names in fault_requests.FIELDS.items()},

@@ -64,3 +64,12 @@ def test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value() -> None:
         ]
     result = run_plan(Plan(seed=3, mode="cp", nodes=3, seconds=25.0, keys=2, faults=tuple(faults)))
     assert result.failed() == []
+
+
+@pytest.mark.parametrize("seed", [22, 62], ids=["restored", "emptied"])
+def test_a_taker_that_has_forgotten_that_it_took_part_is_no_voter_by_what_the_giver_had(seed: int) -> None:
+    assert run_plan(draw_plan(seed, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []
+
+
+def test_a_forwarded_write_that_was_sent_back_is_not_done_when_its_frame_comes_again() -> None:
+    assert run_plan(draw_plan(341, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []

@@ -75,23 +75,31 @@ def test_a_node_that_was_leaving_stays_where_the_loss_of_another_one_leaves_too_
 def test_a_node_that_dies_right_after_the_first_change_can_be_given_up() -> None:
     world = world_of(4, 1)
     order(world, "n1", "weigh", name="n1", weight=1.001)
+    assert world.topology.epoch == 2
+    assert all(entry.voter for entry in world.topology.state.entries)
     world.kill("n3")
     world.timeline.run(5)
     order(world, "n4", "leave", name="n3", lost=True)
     end_moves(world)
 
 
-def test_two_lost_nodes_of_a_cluster_that_never_changed_are_given_up_together() -> None:
-    world = World(5, seed=1, partitions=16)
+@pytest.mark.parametrize(("nodes", "seed"), [(5, 0), (5, 1), (6, 2)])
+def test_two_lost_nodes_of_a_cluster_that_never_changed_are_given_up_together_by_force(nodes: int, seed: int) -> None:
+    world = World(nodes, seed=seed, keyspaces=SPACES, partitions=16, raft_groups=8)
     world.settle()
-    world.client("n1").put_many(dict.fromkeys(KEYS, b"1"), w=3)
-    world.kill("n4")
-    world.kill("n5")
+    write(world, "n1", b"1")
+    world.settle()
+    lost = next(world.owners("agreed", key) for key in KEYS if "n1" not in world.owners("agreed", key))[:2]
+    for name in lost:
+        world.kill(name)
     world.timeline.run(3)
-    assert "kvbus leave n4,n5 --lost" in refusal(ask(world, "n1", "admin.leave", name="n4", lost=True))[1]
-    order(world, "n1", "leave", name="n4,n5", lost=True)
-    end_moves(world)
-    assert [world.client("n2").get(key, r=3).values for key in KEYS] == [[b"1"]] * len(KEYS)
+    names = ",".join(sorted(lost))
+    for name in (lost[0], names):
+        assert "--force" in refusal(ask(world, "n1", "admin.leave", name=name, lost=True))[1]
+    alone = ask(world, "n1", "admin.leave", name=lost[0], lost=True, force=True)
+    assert f"kvbus leave {names} --lost" in refusal(alone)[1]
+    order(world, "n1", "leave", name=names, lost=True, force=True)
+    assert_each_can_be_spared(world, b"1")
 
 
 def test_a_lost_data_centre_is_given_up_and_built_anew() -> None:
@@ -114,9 +122,10 @@ def test_a_lost_data_centre_is_given_up_and_built_anew() -> None:
     assert missing(world, "n6", b"2") == []
 
 
-def with_a_witness(seed: int = 1) -> World:
-    spaces = {name: Keyspace(name=name, mode=each.mode, n=4) for name, each in SPACES.items()}
-    world = World(5, seed=seed, keyspaces=spaces, sites=Sites.of({"east": 2, "west": 2, "north": "witness"}))
+def with_a_witness(copies: int = 2) -> World:
+    spaces = {name: Keyspace(name=name, mode=each.mode, n=2 * copies) for name, each in SPACES.items()}
+    sites = Sites.of({"east": copies, "west": copies, "north": "witness"})
+    world = World(2 * copies + 1, seed=1, keyspaces=spaces, sites=sites)
     world.settle()
     return world
 
@@ -133,21 +142,31 @@ def test_the_data_centre_with_more_nodes_can_be_given_up() -> None:
     world.timeline.run(8)
     order(world, "n3", "leave", name="n1,n2,n6", lost=True)
     end_moves(world)
+    assert {frozenset(map(world.name_of, row)) for row in world.topology.owners} == {frozenset({"n3", "n4"})}
     assert missing(world, "n3", b"1") == []
 
 
-def test_a_data_centre_is_not_given_up_while_the_other_one_lacks_its_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("east", "west", "witness"), [("n1", "n2", "n3"), ("n1,n2", "n3,n4", "n5")])
+def test_a_data_centre_is_not_given_up_while_the_other_one_lacks_its_writes(
+    monkeypatch: pytest.MonkeyPatch, east: str, west: str, witness: str
+) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
-    world = with_a_witness()
-    world.partition("n3,n4 | n1,n2,n5")
+    world = with_a_witness(len(east.split(",")))
+    world.partition(f"{west} | {east},{witness}")
     world.timeline.run(5)
     for size in (1000, 1001, 1002):
         write(world, "n1", bytes(size))
-    world.kill("n1")
-    world.kill("n2")
+    for name in east.split(","):
+        world.kill(name)
     world.heal()
     world.timeline.run(10)
-    assert "may lack acknowledged writes" in refusal(ask(world, "n3", "admin.leave", name="n1,n2", lost=True))[1]
+    assert "--force" in refusal(ask(world, west[:2], "admin.leave", name=east, lost=True))[1]
+    order(world, west[:2], "leave", name=east, lost=True, force=True)
+    world.kill(witness)
+    world.processes[witness].disk = MemoryDisk()
+    world.start(witness)
+    world.timeline.run(20)
+    write(world, west[:2], b"2")
 
 
 def test_a_data_centre_keeps_as_many_nodes_as_it_has_copies() -> None:
@@ -197,6 +216,29 @@ def test_who_takes_over_from_a_node_that_is_being_filled_counts_when_it_has_hear
     world.start("n2")
     end_moves(world)
     assert ask(world, third, "get", key=keys[0], pr=2)["values"] == [b"new"]
+
+
+def test_a_scan_goes_on_whose_owners_all_give_partitions_away_meanwhile() -> None:
+    world = changed_before(3, 2)
+    client, found = world.open_plain_client("n1"), list[object]()
+
+    def scan(reply: Mapping[str, object] | None = None) -> None:
+        found.extend([] if reply is None else [reply.get("error") or reply.get("degraded")])
+        client.ask({"op": "scan", "r": 2}, scan, patience=6)
+
+    world.join("n4")
+    world.timeline.run(30, until=lambda: "n4" in world.processes)
+    for _ in range(3):
+        scan()
+    end_moves(world)
+    assert {*map(str, found)} == {"None"}
+
+
+def test_repair_waits_for_no_node_that_has_left() -> None:
+    world = changed_before(4, 1)
+    order(world, "n1", "leave", name="n4")
+    end_moves(world)
+    assert ask(world, "n1", "admin.repair")["unreached"] == []
 
 
 def test_one_node_grows_to_three_under_nothing_but_reads() -> None:

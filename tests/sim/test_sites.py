@@ -156,8 +156,7 @@ def test_repairs_keep_to_their_bound_between_data_centres_and_end(crossed: list[
     for name in ("n4", "n5", "n6"):
         world.start(name)
     world.timeline.run(15.0)
-    # A frame leaves whole, and is paid for afterwards.
-    assert 10 * (64 << 10) < sum(map(len, crossed)) < 15 * (64 << 10) + 300_000
+    assert 10 * (64 << 10) < sum(map(len, crossed)) < 17 * (64 << 10)
     world.timeline.run(120.0)
     assert are_equal(world)
     assert sum(map(len, crossed)) < 2 * 3_000_000

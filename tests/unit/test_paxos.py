@@ -90,11 +90,9 @@ def test_each_epoch_has_one_document_and_every_change_takes_place(seed: int) -> 
     outcomes = [cluster.ask(0, lambda document: weighed(document, "n0", 2.0))]
     run(cluster, outcomes)
     # From here on each is known by its own memory, and a minority may lose it.
-    for i in cluster.nodes:
-        outcomes.append(cluster.ask(i, partial(joined, member=member(f"n{i}"), voter=f"v{i}")))
-    run(cluster, outcomes)
+    assert [entry.voter for entry in cluster.decided[2].entries] == [f"v{i}" for i in cluster.nodes]
     cluster.loss = 0.2
-    for round_ in range(3):
+    for round_ in range(5):
         i = rng.randrange(len(cluster.nodes))
         outcomes.append(cluster.ask(i, partial(weighed, name=f"n{i}", weight=round_ + 2.0)))
         for _ in range(rng.randint(0, 20)):

@@ -87,10 +87,10 @@ def lost(document: Document, name: str) -> Document:
     Raises:
         BadRequest: there is no such member, or they hold the only copies.
     """
-    after = document
-    for each in name.split(","):
-        if after.named(each) is not None or all(entry.member.name != each for entry in after.entries):
-            after = _lost(replace(after, epoch=document.epoch), _member(after, each))
+    after, known = document, {entry.member.name for entry in document.entries}
+    for each in map(str.strip, name.split(",")):
+        if after.named(each) is not None or each not in known:
+            after = _lost(replace(after, epoch=document.epoch), _member(document, each))
     return after
 
 
@@ -116,8 +116,14 @@ def _lost(document: Document, node: NodeIndex) -> Document:
     if len(after.goal[0]) == len(document.goal[0]):
         return after
     # Nobody is left to take its replicas.
-    owners = tuple(tuple(owner for owner in row if owner != node) for row in document.owners)
+    owners = tuple(_cut_to(after, row, len(after.goal[0])) for row in document.owners)
     return replace(after, owners=owners, least=after.epoch)
+
+
+def _cut_to(document: Document, row: tuple[NodeIndex, ...], count: int) -> tuple[NodeIndex, ...]:
+    """Leave out owners that are gone, as far as there are more than ``count``: the others' places are taken over."""
+    surplus = [owner for owner in row if document.entries[owner].is_gone][: max(0, len(row) - count)]
+    return tuple(owner for owner in row if owner not in surplus)
 
 
 def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:

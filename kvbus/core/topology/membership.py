@@ -16,11 +16,11 @@ from random import Random
 from kvbus.core.gossip import GOSSIP_JOB
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.giving_up import refuse_loss
 from kvbus.core.topology.pace import Pace
 from kvbus.core.topology.paxos import (
     ACCEPT,
@@ -124,8 +124,8 @@ class Membership:
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
             raise Unsupported(f"keyspaces of mode {', '.join(fixed)} cannot move to other nodes yet")
-        if fields.get("lost") is True:
-            self._refuse_stale_majority(wish(self._paxos.kept.document))
+        if fields.get("lost") is True and fields.get("force") is not True and "cp" in self._modes:
+            refuse_loss(self._topology, wish(self._paxos.kept.document), self._modes["cp"], self._links.reachable())
         if fields.get("preview") is True:
             call.fields = {"moving": changes.moving(wish(self._paxos.kept.document))}
             self._previews.append(call)
@@ -139,22 +139,6 @@ class Membership:
         # This node's own wish has no deadline, and may wait for the very member that is to be given up.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
         self.due = now
-
-    def _refuse_stale_majority(self, after: Document) -> None:
-        """Keep large Raft groups from shrinking before those who stay have what was agreed on with the lost members.
-
-        Replicas that lack it could be a majority then. A leader with data among those who stay has it all.
-        """
-        topology, mode = self._topology, self._modes.get("cp")
-        if mode is None or len(after.owners[0]) == len(topology.owners[0]) or len(topology.raft_voters[0]) < 4:
-            return
-        lost = topology.living & ~mask_of(after.living())
-        unfit = topology.witnesses | (lost if lost.bit_count() > 1 else 0)
-        if mode.status()["groups_without_leader"] or mask_of(list(mode.leaders().values())) & unfit:
-            raise BadRequest(
-                "the members that stay may lack acknowledged writes of CP keyspaces; stop the lost ones, start all "
-                "others, and ask again when kvbus check names no CP keyspace"
-            )
 
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
         self._asked.append((call, outcome))

@@ -26,7 +26,7 @@ from math import inf
 from random import Random
 from typing import NamedTuple, cast
 
-from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
@@ -175,7 +175,7 @@ class Paxos:
             found = _ballot(fields["accepted"]), _document(fields["document"])
             self._found = max(self._found, found, key=lambda each: each[0])
         if self._phase == PROMISE:
-            self._proposed = self._found[1] or self._wanted()
+            self._proposed = self._found[1] or self._with_voters(self._wanted())
         if not self.kept.document.is_decided_by(self._answers, self._proposed):
             return
         if self._phase == ACCEPTED and self._proposed is not None:
@@ -200,6 +200,14 @@ class Paxos:
                 return after
             self._end(document)
         return None
+
+    def _with_voters(self, after: Document | None) -> Document | None:
+        """Have the first change name the memories of those who answer, so that the next one needs no more all."""
+        if after is None or self.kept.document.epoch > FIRST_EPOCH:
+            return after
+        named = enumerate(after.entries)
+        entries = (replace(each, voter=each.voter or self._answers.get(NodeIndex(node), "")) for node, each in named)
+        return replace(after, entries=tuple(entries))
 
     def _end(self, outcome: Document | ClientError) -> None:
         self._is_proposed = False

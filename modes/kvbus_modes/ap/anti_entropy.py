@@ -73,6 +73,8 @@ class AntiEntropy:
         self._keyspaces = keyspaces
         self._metrics = context.metrics
         self._me = context.me
+        # A frame leaves at once, so under a bound it holds no more than a second's bytes.
+        self._frame_bytes = context.repair_far_bytes_s
         self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         self._far = FarCopies(context.me, context.topology)
         self._shared = self._owned_with_others()
@@ -283,7 +285,7 @@ class AntiEntropy:
     def _compare_buckets(self, keyspace: Keyspace, partition: int, count: int, sums: array[int]) -> Work:
         head = keyspace.engine_head(partition)
         if not count:
-            yield from give(self._replica, head, self._metrics)
+            yield from give(self._replica, head, self._metrics, self._frame_bytes)
             return frames.differing_payload([], [], [])
         yield from self._filling.pause()
         tree = yield from self.trees.tree(head)
@@ -317,11 +319,11 @@ class AntiEntropy:
 
     def _give(self, keys: Sequence[bytes]) -> Step:
         """Write this copy's records to the peer, and wait for each frame's acknowledgement."""
-        at, is_whole = 0, True
+        at, count, is_whole = 0, _WRITE_KEYS, True
         while at < len(keys):
-            chosen = list(keys[at : at + _WRITE_KEYS])
-            records = that_fit(self._replica.present(chosen))
-            at += len(records)
+            chosen = list(keys[at : at + count])
+            records = that_fit(self._replica.present(chosen), self._frame_bytes)
+            at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
             there = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
             if there:
                 payload = write_payload([key for key, _ in there], [record for _, record in there])

@@ -290,6 +290,13 @@ class Scans:
                 return
             if verdict is Verdict.SHORT and batch.spare:
                 self._ask_next(batch, now, wall_ms, out)
+            elif verdict is Verdict.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch:
+                # Each of the run's owners may have given one of its partitions away.
+                batch.release(self._links)
+                batch.damage = ""
+                self._enqueue(batch)
+                out.wake(now)
+                return
             elif verdict is Verdict.SHORT and (not batch.answers or batch.requirement.demanded):
                 few = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
                 self._fail(batch, batch.too_few_copies() if batch.damage else few, now, out)

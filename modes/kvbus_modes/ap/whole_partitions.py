@@ -42,20 +42,21 @@ def receive(keyspace: Keyspace, partition: int) -> Generator[Ask | None, bytes, 
     yield Ask(frames.BUCKETS, keyspace.space, frames.partition_payload(partition, 0, Tree().sums))
 
 
-def give(replica: Replica, head: bytes, metrics: Metrics) -> Generator[Ask | None, bytes, None]:
-    """Send the peer all records whose keys begin with ``head``.
+def give(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> Generator[Ask | None, bytes, None]:
+    """Send the peer all records whose keys begin with ``head``, in frames of at most ``frame_bytes`` unless that is 0.
 
     Raises:
         CorruptionError: a part of the copy is damaged.
         UnreadableThere: the peer stores nothing.
     """
-    start, turns = head, 0
-    while pairs := replica.slice(start, _BATCH_KEYS):
+    start, turns, count = head, 0, _BATCH_KEYS
+    while pairs := replica.slice(start, count):
         turns += 1
-        records = [record for record in that_fit([record for _, record in pairs]) if record is not None]
+        records = [record for record in that_fit([record for _, record in pairs], frame_bytes) if record is not None]
         keys = [key for key, _ in pairs[: len(records)]]
         metrics.merkle_keys_repaired_total += len(keys)
-        waits = not turns % _BATCHES_UNDER_WAY or len(pairs) < _BATCH_KEYS
+        waits = not turns % _BATCHES_UNDER_WAY or len(pairs) < count
+        count = min(_BATCH_KEYS, 2 * len(keys))
         refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
         if waits and int.from_bytes(refused[:4], "little") == len(keys):
             raise UnreadableThere

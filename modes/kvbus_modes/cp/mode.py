@@ -227,15 +227,15 @@ class CpMode(Mode):
             raise PeerProtocolError(f"no CP frame has kind {head.kind:#x}")
 
     def _serve_forward(self, peer: NodeIndex, head: Head, asked: Asked, now: float, out: Effects) -> None:
-        if asked.group not in self._replicas.groups:
-            # It has moved, and the sender is about to hear where.
-            self._answer_peer(peer, head, Moved(None, False), 0, now, out)
-            return
         if (peer, head.batch) in self._taken:
             return
         self._taken[peer, head.batch] = None
         if len(self._taken) > _MOST_FORWARDS:
             self._taken.popitem(last=False)
+        if asked.group not in self._replicas.groups:
+            # It has moved, and the sender is about to hear where.
+            self._answer_peer(peer, head, Moved(None, False), 0, now, out)
+            return
         reply = partial(self._answer_peer, peer, head)
         self._requests.begin(asked, reply, now, self._output, out, from_peer=True)
 

@@ -39,6 +39,8 @@ class Moving:
         self._new_group, self._log_of = new_group, log_of
         # The taking over that each replica came by, 0 where there was none.
         self._places: dict[int, int] = {}
+        # The replicas that this start has offered to take over.
+        self._offered: set[int] = set()
         self._known = context.engine.raft_log.groups
         self.taking = Taking(context.engine, context.links, snapshots, store, lambda: topology.epoch)
         self.giving = Giving(context.me, topology, context.engine, groups, snapshots, log_of)
@@ -50,6 +52,7 @@ class Moving:
         """
         topology, stopped = self._topology, list[int]()
         self.giving.follow()
+        self.taking.has_forgotten |= is_forgetful
         coming = set(wanted(topology.state, self._me))
         for number in dict.fromkeys(topology.raft_group_of):
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
@@ -91,6 +94,7 @@ class Moving:
         self.taking.copies.pop(number, None)
         self.giving.absent.pop(number, None)
         self._places[number] = place
+        self._offered.discard(number)
         self._groups[number] = self._new_group(number, owners, place, now)
 
     @property
@@ -109,7 +113,10 @@ class Moving:
 
     def has_copied(self, partition: int) -> bool:
         """Say whether the replica that belongs to a partition, if any, is here but for its last entries."""
-        return self._topology.raft_group_of[partition] != partition or self.taking.has_copied(partition)
+        if self.taking.has_copied(partition):
+            self._offered.add(partition)
+            return True
+        return self._topology.raft_group_of[partition] != partition
 
     def has_taken(self, partition: int) -> bool:
         """Say whether the replica that belongs to a partition, if any, takes part here."""
@@ -140,7 +147,7 @@ class Moving:
                 # The rest of one that was removed by a process that has ended.
                 with suppress(ReadOnly, CorruptionError):
                     self._snapshots.drop(number)
-            self.taking.copies[number] = Copy(log, place, is_moving=is_moving)
+            self.taking.copies[number] = Copy(log, place, is_moving=is_moving, is_inherited=number not in self._offered)
 
     def _sources(self) -> dict[int, Sequence[NodeIndex]]:
         givers = {number: self._giver(number) for number in self.taking.copies}

@@ -131,7 +131,7 @@ class Replicas:
                 if not group.log.is_unsynced(tick.persisted):
                     del self._unsynced[number]
         if tick.is_filling:
-            self._forgetful = dict.fromkeys(self.groups)
+            self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.groups), True
         if self._forgetful or self._noted is not None:
             self._note_lost_votes(out)
         for peer, is_up in tick.links:

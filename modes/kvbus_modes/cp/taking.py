@@ -38,7 +38,8 @@ _PAUSE_SECONDS = 0.03
 class Copy:
     """One replica: its log so far, who has it, and what that one said last.
 
-    ``is_moving``: its source gives it away; else it is one more, and the source goes on as it is.
+    ``is_moving``: its source gives it away; else it is one more, and the source goes on as it is. ``is_inherited``: an
+    earlier start has offered to take it over, and may have taken part in its group since.
     """
 
     __slots__ = (
@@ -47,8 +48,10 @@ class Copy:
         "done_at",
         "is_final",
         "is_forgetful",
+        "is_inherited",
         "is_moving",
         "is_near",
+        "is_source_empty",
         "log",
         "parts",
         "place",
@@ -56,12 +59,12 @@ class Copy:
         "source",
     )
 
-    def __init__(self, log: GroupLog, place: int, *, is_moving: bool) -> None:
-        self.log, self.place, self.is_moving = log, place, is_moving
+    def __init__(self, log: GroupLog, place: int, *, is_moving: bool, is_inherited: bool = False) -> None:
+        self.log, self.place, self.is_moving, self.is_inherited = log, place, is_moving, is_inherited
         self.source: NodeIndex | None = None
         self.commit = log.applied
         self.ask_at = 0.0
-        self.is_near = self.is_final = self.is_forgetful = False
+        self.is_near = self.is_final = self.is_forgetful = self.is_source_empty = False
         self.snapshot = self.parts = 0
         # What must be durable before this replica takes part.
         self.done_at: Lsn | None = None
@@ -84,6 +87,8 @@ class Taking:
         self._store = store
         self._epoch = epoch
         self.copies: dict[int, Copy] = {}
+        # Whether the data directory lacks what earlier starts have promised.
+        self.has_forgotten = False
 
     def look(self, sources: dict[int, Sequence[NodeIndex]], now: float, out: Effects) -> list[int]:
         """Go on with all copies; ``sources`` has whom each may come from. Return those that are whole, and let go."""
@@ -93,6 +98,8 @@ class Taking:
             reachable = [peer for peer in sources.get(number, ()) if self._links.reachable() >> peer & 1]
             if copy.source not in reachable:
                 copy.source, copy.ask_at = (reachable[0] if reachable else None), now
+            elif copy.is_source_empty and copy.source is not None:
+                copy.source, copy.is_source_empty = reachable[reachable.index(copy.source) - 1], False
             copy.log.persisted(durable)
             with suppress(ReadOnly, CorruptionError):
                 self._apply(number, copy, out)
@@ -108,7 +115,7 @@ class Taking:
         """Go on from what the disk has, as after a start: a part of a snapshot may be missing, so that begins anew."""
         for number, copy in self.copies.items():
             copy.log.reload()
-            self.copies[number] = Copy(copy.log, copy.place, is_moving=copy.is_moving)
+            self.copies[number] = Copy(copy.log, copy.place, is_moving=copy.is_moving, is_inherited=copy.is_inherited)
 
     def due_at(self) -> float:
         """Return when something is to be asked for."""
@@ -164,14 +171,15 @@ class Taking:
             return
         log.take(told.previous, told.terms, told.entries, copy.commit)
         copy.commit = max(copy.commit, min(told.commit, log.last))
-        has_all = not told.flags & MORE
+        has_all, copy.is_source_empty = not told.flags & MORE, bool(told.flags & FORGETFUL)
         copy.is_near = has_all and not told.flags & (LEADS * copy.is_moving | FORGETFUL)
         copy.ask_at = now + _LOOK_SECONDS if has_all else now
         # A giver may have stopped for another taker, or under a topology that is yet to come here.
         if has_all and told.flags & FINAL and copy.place:
             if not told.flags & FORGETFUL:
                 log.save(told.term, told.vote)
-            copy.is_final, copy.is_forgetful = True, bool(told.flags & FORGETFUL)
+            copy.is_final = True
+            copy.is_forgetful = bool(told.flags & FORGETFUL) or (copy.is_inherited and self.has_forgotten)
 
     def _apply(self, number: int, copy: Copy, out: Effects) -> None:
         log = copy.log
