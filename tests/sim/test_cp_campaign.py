@@ -66,9 +66,23 @@ def test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value() -> None:
     assert result.failed() == []
 
 
-@pytest.mark.parametrize("seed", [22, 62], ids=["restored", "emptied"])
-def test_a_taker_that_has_forgotten_that_it_took_part_is_no_voter_by_what_the_giver_had(seed: int) -> None:
-    assert run_plan(draw_plan(seed, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []
+def test_a_taker_that_is_restored_after_it_took_part_is_no_voter_by_what_the_giver_had() -> None:
+    faults = (
+        Fault(1.473, "copy_disk", {"node": "n2"}),
+        Fault(1.905, "leave", {"node": "n5"}),
+        Fault(2.095, "partition", {"sides": "n4"}),
+        Fault(4.692, "heal"),
+        Fault(5.474, "leave", {"node": "n4"}),
+        Fault(7.717, "restore_disk", {"node": "n2"}),
+    )
+    plan = Plan(
+        seed=22, mode="cp", nodes=5, partitions=4, raft_groups=2, seconds=10.0, rate=20.0, keys=8, faults=faults
+    )
+    assert run_plan(plan).failed() == []
+
+
+def test_nor_is_one_that_is_emptied() -> None:
+    assert run_plan(draw_plan(62, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []
 
 
 def test_a_forwarded_write_that_was_sent_back_is_not_done_when_its_frame_comes_again() -> None:
