@@ -84,13 +84,13 @@ def _increments(
 
 
 class Calls:
-    """Answers clients' operations; ``pending`` counts those that have none yet."""
+    """Answers clients' operations; ``pending`` counts those that have none yet, ``putting`` the puts under way."""
 
     def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics) -> None:
         self._name = topology.members[me].name
         self._topology = topology
         self._metrics = metrics
-        self.pending = 0
+        self.pending = self.putting = 0
 
     def answer(
         self,
@@ -104,6 +104,8 @@ class Calls:
     ) -> None:
         """Give each operation of ``columns`` its answer."""
         found = cast("Sequence[Answer]", answers)
+        if columns.kind == "put":
+            self.putting -= len(found)
         is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind == "incr")
         if is_plain and {*map(type, found)} == {tuple}:
             self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import cast
 
 from kvbus.consensus.group import Group
@@ -23,6 +24,7 @@ from kvbus_modes.cp.calls import MODE, Calls, parts
 from kvbus_modes.cp.carry_frames import read_ask
 from kvbus_modes.cp.entries import Outcome
 from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.gathering import Gathering
 from kvbus_modes.cp.local_reads import LocalReads
 from kvbus_modes.cp.reading import read_here
 from kvbus_modes.cp.replicas import Replicas
@@ -64,6 +66,7 @@ class CpMode(Mode):
         self._requests = Requests(links, topology, self._replicas, self._new_batch)
         self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._pass_on)
         self._scans = Scans(topology.raft_group_of, self._ask, self._read_own, self._end_scan)
+        self._gathering = Gathering()
         self._output = Output()
         # Forwarded writes that came, so that one that comes twice is done once.
         self._taken: OrderedDict[tuple[NodeIndex, int], None] = OrderedDict()
@@ -101,6 +104,8 @@ class CpMode(Mode):
                 self._context.metrics.peer_protocol_errors_total += 1
         for columns in tick.requests:
             self._start(columns, now, out)
+        if self._gathering.due_at < inf:
+            self._begin_gathered(now, out)
         for scan in tick.scans:
             self._start_scan(scan, now, out)
         if tick.is_stopping and (self._stop_by is None or now >= self._sweep_at):
@@ -110,7 +115,9 @@ class CpMode(Mode):
             self._reads.sweep(now, out)
             self._requests.sweep(now, output, out)
         self._finish(now, out)
-        out.wake(min(self._replicas.look_at, self._replicas.chores_at))
+        if self._gathering.due_at < inf and self._begin_gathered(now, out):
+            self._finish(now, out)
+        out.wake(min(self._replicas.look_at, self._replicas.chores_at, self._gathering.due_at))
         if self._requests.open or self._calls.pending or tick.is_stopping:
             out.wake(self._sweep_at)
 
@@ -281,8 +288,18 @@ class CpMode(Mode):
         options = columns.options
         if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
             self._reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
+        elif columns.kind == "put":
+            self._gathering.add(columns, now)
         else:
             self._pass_on(columns, now, now, out)
+
+    def _begin_gathered(self, now: float, out: Effects) -> bool:
+        """Pass on the puts that have waited for others, if their turn has come; say whether it has."""
+        found = self._gathering.take(self._calls.putting, now)
+        for columns in found:
+            self._calls.putting += len(columns.keys)
+            self._pass_on(columns, self._gathering.since, now, out)
+        return bool(found)
 
     def _pass_on(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
         """Have operations that came at ``begun`` done by their groups' leaders, unless any replica will do."""
