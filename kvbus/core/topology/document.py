@@ -94,7 +94,10 @@ class Document:
         witnesses = [node for node in self.living() if self.entries[node].member.witness]
         if isinstance(self.replicas, Mapping) and len(self.replicas) + len(witnesses) > 2:
             owners = self._by_copies(owners, self.replicas)
-        return (owners if (len(owners) + len(witnesses)) % 2 else owners[:-1]) + witnesses
+        voters = owners + witnesses
+        if not len(voters) % 2:
+            del voters[len(owners) - 1 if len(owners) > 1 else -1]
+        return voters
 
     def _by_copies(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
         """Give each data centre votes by its copies, however many nodes it has: so its loss leaves a majority."""
