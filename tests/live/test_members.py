@@ -20,7 +20,7 @@ _PATIENCE = "60"
 
 @pytest.fixture
 def grown(tmp_path: Path) -> Iterator[LocalCluster]:
-    with local_cluster(tmp_path / "c", settings="[cluster]\nreplicas = 2\n") as cluster:
+    with local_cluster(tmp_path / "c", room=1, settings="[cluster]\nreplicas = 2\n") as cluster:
         with Client(cluster.addresses) as client:
             client.put_many([(f"k{n}", "v") for n in range(50)], raise_on_error=True)
         told = cluster.command("add", "new", "--timeout", _PATIENCE)
@@ -70,7 +70,7 @@ def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grow
 
 @pytest.mark.long
 def test_the_last_first_member_comes_back_empty_while_nodes_that_have_left_still_run(tmp_path: Path) -> None:
-    with local_cluster(tmp_path / "c", nodes=2, settings="[cluster]\nreplicas = 2\n") as cluster:
+    with local_cluster(tmp_path / "c", nodes=2, room=2, settings="[cluster]\nreplicas = 2\n") as cluster:
         with Client(cluster.addresses) as client:
             client.put("key", "value")
         for name in ("new", "newer"):
@@ -86,7 +86,7 @@ def test_the_last_first_member_comes_back_empty_while_nodes_that_have_left_still
 
 
 def test_a_node_that_cannot_join_leaves_nothing_behind(tmp_path: Path) -> None:
-    with local_cluster(tmp_path / "c", nodes=1) as cluster:
+    with local_cluster(tmp_path / "c", nodes=1, room=1) as cluster:
         assert "is no name" in kvbus(cluster, "cluster", "add", "bad name", code=1)
         assert cluster.names == ["n1"]
         assert not (cluster.folder / "bad name").exists()

@@ -36,7 +36,7 @@ def refuse_loss(topology: Topology, after: Document, mode: Mode, reachable: int)
 def _takes_majority(topology: Topology, lost: int, reachable: int) -> bool:
     """Say whether a majority of a group of the ``lost`` is not there: it may have committed entries by itself."""
     there = topology.living & reachable & ~lost
-    groups = {mask_of(voters) for voters in topology.raft_voters}
+    groups = map(mask_of, topology.raft_voters)
     return any(group & lost and 2 * (group & ~there).bit_count() > group.bit_count() for group in groups)
 
 
