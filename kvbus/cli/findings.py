@@ -75,7 +75,8 @@ def _refusals(found: Survey) -> Iterator[Finding]:
             refused = {"reads and writes": len(owners) - len(led)}
             why = "no majority of their copies has a leader"
             if any(node.is_witness and found.accounts[node.name].stats.get("cp_leaders") for node in found.members):
-                why += " that has their newest writes; start the members that are down"
+                why += " that has their newest writes; start the members that are down, or, where these were given up, "
+                why += "the witness with an empty data directory"
         else:
             refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
             why = "too few of their copies can be reached"

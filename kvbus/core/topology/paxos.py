@@ -219,7 +219,9 @@ class Paxos:
         needed, fix = "a majority", ""
         if document.epoch == 1:
             needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
-            if len(silent) > 1 and 2 * len(silent) < len(document.voters()):
+            if len(silent) > 1 and 2 * len(silent) >= len(document.voters()):
+                fix = " (too many to give up: start or upgrade them, with empty data directories if theirs are lost)"
+            elif len(silent) > 1:
                 fix = f" (start or upgrade them, or give them up together: kvbus leave {','.join(silent)} --lost)"
         told = f"a change of the members needs {needed}, and {', '.join(silent) or 'nobody'} did not answer{fix}"
         if self._is_proposed:
