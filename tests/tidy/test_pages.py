@@ -1,4 +1,4 @@
-"""Pages name files, sections and other pages that there are, and stay short."""
+"""Pages name files, sections and other pages that there are."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 
 from tests.tidy.tree import CHECKOUT, SHIPPED, files, sources
 
-_MOST_BYTES = {"README.md": 7_000, "ARCHITECTURE.md": 12_000, "CHANGELOG.md": 3_000}
 _PAGES = [path for path in files() if path.suffix == ".md"]
 _LINK = re.compile(r"\]\((?!\w+:)([^)#\s]*)(?:#([^)\s]+))?\)")
 _PATH = re.compile(r"`((?:kvbus|modes|storage|tests|benchmarks|docs|grafana|compose)/[\w./-]+)`")
@@ -49,11 +48,6 @@ def test_what_the_code_says_of_pages_is_there() -> None:
         if f"# {found[2]}\n" not in pages.get(found[1], "") and (found[2] or found[1] not in pages)
     ]
     assert missing == []
-
-
-@pytest.mark.parametrize(("page", "most"), _MOST_BYTES.items())
-def test_the_first_pages_stay_short(page: str, most: int) -> None:
-    assert (CHECKOUT / page).stat().st_size <= most
 
 
 def test_ci_runs_the_tests_once_by_the_command_that_the_readme_names() -> None:

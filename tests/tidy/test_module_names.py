@@ -1,0 +1,33 @@
+"""Modules and packages are named after what they contain."""
+
+from __future__ import annotations
+
+import re
+from pathlib import PurePosixPath
+
+import pytest
+
+from tests.tidy.tree import ROOMS, sources
+
+_LUMBER_ROOM = re.compile(r"^_?(helpers?|utils?|misc|common|stuff)$|^(?P<stem>.*[a-z])_?\d+$")
+_TERMS_WITH_A_NUMBER = ("crc32c", "sha256", "murmur3", "base64", "utf8")
+
+
+def lumber(path: str) -> list[str]:
+    """List the parts of a path that name no thing: ``utils``, or a numbered copy such as ``node2``."""
+    parts = [part.removesuffix(".py") for part in PurePosixPath(path).parts]
+    return [part for part in parts if _LUMBER_ROOM.match(part) and not part.endswith(_TERMS_WITH_A_NUMBER)]
+
+
+def test_every_package_is_named_after_a_thing() -> None:
+    assert [source.path for source in sources(*ROOMS) if lumber(source.path)] == []
+
+
+@pytest.mark.parametrize("path", ["kvbus/utils.py", "kvbus/helpers/ring.py", "kvbus/core/node2.py", "tests/misc.py"])
+def test_a_lumber_package_is_found(path: str) -> None:
+    assert lumber(path)
+
+
+@pytest.mark.parametrize("path", ["kvbus/core/node.py", "storage/kvbus_storage/crc32c.py", "kvbus/__init__.py"])
+def test_a_noun_is_let_through(path: str) -> None:
+    assert not lumber(path)
