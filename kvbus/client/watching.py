@@ -214,7 +214,8 @@ class Following:
             keys, cursor = cast("Sequence[bytes]", reply["keys"]), cast("bytes | None", reply["cursor"])
             unseen.difference_update(keys)
             yield from self._read(keys)
-        yield from self._read([*unseen])
+        # The order of a set differs from process to process.
+        yield from self._read(sorted(unseen))
         return position
 
     def _ask(
