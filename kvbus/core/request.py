@@ -62,8 +62,9 @@ class Receipt(NamedTuple):
 
 
 class ClientOrigin(NamedTuple):
-    """Where a client's reply goes: the routing id, and whether the client sends REQ's empty delimiter.
+    """Where a client's reply goes, and whether the client sends REQ's empty delimiter.
 
+    ``routing_id`` is the transport's name for the connection. Unlike a ZeroMQ routing id, it is never reused.
     ``grant`` is what the client may do; None where everybody may do all.
     """
 

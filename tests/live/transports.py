@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
@@ -39,6 +40,7 @@ def open_transport(
     faults_enabled: bool = False,
     listen: Addresses | None = None,
     resolve: Resolve = resolve,
+    keys: Path | None = None,
 ) -> ZmqTransport:
     """Open the sockets of the member ``me``, where others look for it unless ``listen`` names another place."""
     member = topology.members[me]
@@ -64,4 +66,5 @@ def open_transport(
         on_known=lambda: None,
         faults_enabled=faults_enabled,
         resolve=resolve,
+        keys=keys,
     )

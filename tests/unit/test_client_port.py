@@ -62,17 +62,32 @@ class Router:
             tracker.done = True
 
 
+class Connections:
+    """Connections that never close. Each is named by its routing id."""
+
+    def __init__(self):
+        self.routes = {}
+
+    def origin(self, routing_id, frame=None):
+        self.routes[routing_id] = routing_id
+        return ClientOrigin(routing_id, False)
+
+    def poll(self, *, is_drained):
+        return False
+
+
 class Room:
     """A port, and what its clients were told."""
 
     def __init__(self) -> None:
         self.router = Router()
         self.intake = Intake({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
-        self.port = ClientPort(cast("zmq.Socket[bytes]", self.router), self.intake, 4 * MIB, Metrics())
+        self.connections = Connections()
+        self.port = ClientPort(self.router, self.intake, 4 * MIB, Metrics(), self.connections)
 
     def reply(self, size: int, kind: str = "get", client: bytes = b"one") -> str:
         """Send a reply with ``size`` bytes; return what became of it."""
-        call = Call(ClientOrigin(client, False), 7, kind, kind, 1, False)
+        call = Call(self.connections.origin(client), 7, kind, kind, 1, False)
         call.tokens[0] = bytes(size)
         before = len(self.router.sent)
         self.port.reply(call)
@@ -190,7 +205,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         router.bind("inproc://port")
         dealer.connect("inproc://port")
         intake = Intake({}, Limits())
-        port = ClientPort(router, intake, 4 * MIB, Metrics())
+        port = ClientPort(router, intake, 4 * MIB, Metrics(), Connections())
         for number in range(count):
             dealer.send_multipart([*([b""] if delimited else []), dumps({"id": number, **body})])
         told: list[object] = ["taken"] * count
@@ -219,13 +234,13 @@ def test_a_flood_after_a_quiet_time_leaves_the_node_its_turn(monkeypatch: pytest
     class Flood(Router):
         def recv(self, flags: int, *, copy: bool = True) -> bytes:
             assert next(received) < 30_000, "it is still taking requests in"
-            return b"client or body" if copy else cast("bytes", zmq.Frame(b"client"))
+            return b"client" if copy else cast("bytes", zmq.Frame(b"body"))
 
         def getsockopt(self, option: int) -> int:
             return int(zmq.POLLIN) if option == zmq.EVENTS else 0
 
     monkeypatch.setattr("kvbus.runtime.transport.client_port.monotonic", lambda: next(now))
-    port = ClientPort(cast("zmq.Socket[bytes]", Flood()), Intake({}, Limits()), 4 * MIB, Metrics())
+    port = ClientPort(Flood(), Intake({}, Limits()), 4 * MIB, Metrics(), Connections())
     assert port.receive()
 
 

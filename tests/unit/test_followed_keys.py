@@ -23,10 +23,10 @@ def test_a_key_file_is_read_once_its_rights_are_mended(tmp_path: Path) -> None:
         try:
             replace_cluster_key(keys)
             (keys / "cluster.key").chmod(0o644)
-            node.watch(10)
+            node.watch(10, lambda: 1)
             assert logged == ["keys_not_read"]
             (keys / "cluster.key").chmod(0o600)
-            node.watch(20)
+            node.watch(20, lambda: 1)
             assert logged == ["keys_not_read", "keys_read"]
             assert len(node.keys.pairs) == 2
         finally:

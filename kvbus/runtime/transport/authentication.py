@@ -9,22 +9,22 @@ Sources: the ZAP specification (rfc.zeromq.org/spec/27), ``ZMQ_ZAP_ENFORCE_DOMAI
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from struct import Struct
 
 import zmq
 from zmq.utils import z85
 
 from kvbus.core.grants import Grant, Withdrawn
 from kvbus.errors import ConfigError
-from kvbus.runtime.transport.sockets import Log, has_message
+from kvbus.runtime.transport.sockets import Log, has_message, monitor_events, open_monitor
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, KeyPair, client_grants, cluster_keys
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
-_EVENT = Struct("=HI")
+_KEY_CHARACTERS = 40
+"""A ZAP user id is a public key in Z85, followed by the serial number of the handshake."""
 # A connection that ends before its handshake is no refusal: health checks do that.
-_FAILURES = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+HANDSHAKE_FAILED = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 _REASONS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): "no key",
     int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC): "wrong server key",
@@ -36,6 +36,11 @@ _LOOK_SECONDS = 0.95
 """A little less than the second between two looks of an idle node."""
 _A_NODE = Grant("a node", "admin")
 _WITHDRAWN = Withdrawn()
+
+
+def handshake_serial(user_id: str) -> int:
+    """Return the serial number of the handshake that was given this ZAP user id."""
+    return int(user_id[_KEY_CHARACTERS:])
 
 
 class Keys:
@@ -88,36 +93,41 @@ class Authenticator:
         self._handler.bind(_ZAP_ENDPOINT)
 
     def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
-        """Let only clients connect to ``socket`` where ``port`` is "client", else only nodes."""
+        """Let only clients connect to ``socket`` where ``port`` is "client", else only nodes.
+
+        The client socket has its own monitor, whose owner calls :meth:`handshake_failed`.
+        """
         self.keys.guard(socket, port)
         # Counters that are there from the start: what grows from nothing has no rate.
         self.refused.update(dict.fromkeys([(port, reason) for reason in (*_REASONS.values(), _OTHER, _UNKNOWN)], 0))
-        # libzmq's I/O thread waits where a monitor is full, and the node with it: so there is no high-water mark.
-        monitor = self._monitors[port] = self._context.socket(zmq.PAIR)
-        monitor.setsockopt(zmq.RCVHWM, 0)
-        name = f"inproc://refused-{port}"
-        socket.monitor(name, _FAILURES)
-        monitor.connect(name)
+        if port != "client":
+            self._monitors[port] = open_monitor(socket, port, HANDSHAKE_FAILED)
 
-    def grant(self, message: zmq.Frame) -> Grant:
-        """Return what the sender of a message may do. Its routing id says nothing: clients may choose one."""
-        return self._grant(str(message.get("User-Id")).encode()) or _WITHDRAWN
+    def grant(self, user_id: str) -> Grant:
+        """Return what the connection with this ZAP user id may do now."""
+        return self._grant(user_id[:_KEY_CHARACTERS].encode()) or _WITHDRAWN
 
     def descriptors(self) -> list[int]:
         """Return the descriptors that turn readable when somebody connects or was refused (edge-triggered)."""
         return [int(socket.getsockopt(zmq.FD)) for socket in (self._handler, *self._monitors.values())]
 
-    def watch(self, now: float) -> None:
-        """Answer who waits, count who was refused, read the files where they have changed."""
+    def watch(self, now: float, next_serial: Callable[[], int]) -> None:
+        """Answer waiting handshakes, count refused ones, and reload changed key files.
+
+        ``next_serial`` numbers each handshake that is accepted.
+        """
         if now - self._looked_at >= _LOOK_SECONDS:
             self._looked_at, self._to_log = now, _LOGGED_A_SECOND
             self._follow_files()
         while has_message(self._handler):
-            self._answer(self._handler.recv_multipart(zmq.NOBLOCK))
+            self._answer(self._handler.recv_multipart(zmq.NOBLOCK), next_serial)
         for port, monitor in self._monitors.items():
-            while has_message(monitor):
-                _, value = _EVENT.unpack(monitor.recv_multipart(zmq.NOBLOCK)[0])
-                self._refuse(port, _REASONS.get(value, _OTHER))
+            for _, error in monitor_events(monitor):
+                self.handshake_failed(port, error)
+
+    def handshake_failed(self, port: str, error: int) -> None:
+        """Count and log a handshake that libzmq rejected with a protocol error."""
+        self._refuse(port, _REASONS.get(error, _OTHER))
 
     def close(self) -> None:
         """Close the sockets of its own."""
@@ -131,12 +141,13 @@ class Authenticator:
     def _is_node(self, key: bytes) -> bool:
         return any(key == pair.public for pair in self.keys.pairs)
 
-    def _answer(self, request: list[bytes]) -> None:
+    def _answer(self, request: list[bytes], next_serial: Callable[[], int]) -> None:
         route, delimiter, version, number, domain, address, _, mechanism, *credentials = request
         port = domain.decode()
         key = z85.encode(credentials[0]) if mechanism == b"CURVE" and len(credentials) == 1 else b""
         is_known = self._grant(key) is not None if port == "client" else self._is_node(key)
-        status, text, user = (b"200", b"OK", key) if is_known else (b"400", _UNKNOWN.encode(), b"")
+        status, text = (b"200", b"OK") if is_known else (b"400", _UNKNOWN.encode())
+        user = b"%b%d" % (key, next_serial()) if is_known else b""
         self._handler.send_multipart([route, delimiter, version, number, status, text, user, b""], zmq.NOBLOCK)
         if not is_known:
             who = {"address": address.decode(errors="replace").removeprefix("::ffff:"), "key": key.decode()}

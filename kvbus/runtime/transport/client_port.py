@@ -11,8 +11,8 @@ import zmq
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.errors import Overloaded
-from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.back_pressure import PAUSE_SECONDS, BackPressure
+from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.held_requests import HeldRequest, HeldRequests
 from kvbus.runtime.transport.sockets import plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
@@ -36,7 +36,6 @@ _OP_WITHIN_BYTES = 64
 _AT_ONCE = int(zmq.NOBLOCK)
 _AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _READABLE = int(zmq.POLLIN)
-_MORE = int(zmq.RCVMORE)
 
 
 def _overloaded(reason: str) -> Overloaded:
@@ -63,18 +62,17 @@ class ClientPort:
         intake: Intake,
         reply_bytes: int,
         metrics: Metrics,
-        authenticator: Authenticator | None = None,
+        connections: ClientConnections,
     ) -> None:
         socket.copy_threshold = 0
         # What tracks replies has a thread and sockets of its own; a large reply may find no more files for them.
         zmq.Frame(b"-", track=True, copy=False, copy_threshold=0)
         self._socket = socket
         self._send = plain_send(socket)
-        self._last_origin = ClientOrigin(b"", False)
         self._intake = intake
         self._reply_bytes = reply_bytes
-        self._authenticator = authenticator
-        self._sender = self._anybody if authenticator is None else self._somebody_known
+        self._connections = connections
+        self._routes = connections.routes
         self._metrics = metrics
         self._unread = UnreadReplies()
         self._held = HeldRequests()
@@ -84,23 +82,27 @@ class ClientPort:
 
     def receive(self) -> bool:
         """Hand waiting requests to the intake, up to a bound; say whether more may be waiting."""
-        if len(self._held):
-            drained = self._hold_what_waits()
-            has_sent = self._take_held()
-            return len(self._held) > 0 or has_sent or not drained
+        has_held = len(self._held) > 0
+        drained = self._hold_what_waits() if has_held else self._take_what_waits()
+        has_closed = self._connections.poll(is_drained=drained)
+        has_sent = has_held and self._take_held()
+        return len(self._held) > 0 or has_sent or has_closed or not drained
+
+    def _take_what_waits(self) -> bool:
+        """Hand one tick's requests to the intake and hold the rest. Return whether the socket is drained."""
         socket = self._socket
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
-            return False
+            return True
         intake = self._intake
         receive, more, add = socket.recv, socket.getsockopt, self._add if self._unread.behind else intake.add
-        sender = self._sender
+        origin_of = self._connections.origin
         size = 0
         try:
             for number in range(_MESSAGES_A_TICK):
-                origin = sender()
+                routing_id = receive(_AT_ONCE)
                 # A ROUTER never has a routing id alone. A frame knows whether more follow; to ask costs more.
                 frame = receive(_AT_ONCE, copy=False)
-                body = frame.bytes
+                origin, body = origin_of(routing_id, frame), frame.bytes
                 if frame.more:
                     size += self._take_frames(origin, body, add)
                 else:
@@ -110,16 +112,14 @@ class ClientPort:
                     break
                 # One message is the usual case, and an exception costs three times a look.
                 if number == 0 and not int(more(zmq.EVENTS)) & _READABLE:
-                    return False
+                    return True
         except zmq.Again:
-            return False
-        drained = self._hold_what_waits()
-        return len(self._held) > 0 or not drained
+            return True
+        return self._hold_what_waits()
 
     def _hold_what_waits(self) -> bool:
         """Take over what ZeroMQ has received, for a bounded time; say whether that was all."""
-        socket, hold, receive, more = self._socket, self._hold, self._socket.recv, self._socket.getsockopt
-        sender = self._sender
+        socket, hold, receive, origin_of = self._socket, self._hold, self._socket.recv, self._connections.origin
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
         self._holding_at = begun = monotonic()
@@ -128,12 +128,12 @@ class ClientPort:
         try:
             while self._holding_at < ends:
                 for _ in range(_LOOKS_AT_THE_CLOCK):
-                    origin = sender()
-                    frame = receive(_AT_ONCE)
-                    if more(_MORE):
-                        self._take_frames(origin, frame, hold)
+                    routing_id = receive(_AT_ONCE)
+                    frame = receive(_AT_ONCE, copy=False)
+                    if frame.more:
+                        self._take_frames(origin_of(routing_id, frame), frame.bytes, hold)
                     else:
-                        hold(origin, frame)
+                        hold(origin_of(routing_id, frame), frame.bytes)
                 self._hold_next_and_look()
                 self._holding_at = monotonic()
         except zmq.Again:
@@ -146,33 +146,19 @@ class ClientPort:
     def _hold_next_and_look(self) -> None:
         """Take one more request, and slow its client down if that sends more than this node can do."""
         socket, held, count = self._socket, self._held, len(self._held)
-        name = socket.recv(_AT_ONCE, copy=False)
-        frame = socket.recv(_AT_ONCE)
-        origin = self._origin(name)
+        routing_id = socket.recv(_AT_ONCE)
+        frame = socket.recv(_AT_ONCE, copy=False)
+        origin = self._connections.origin(routing_id, frame)
         client = origin.routing_id
-        if socket.getsockopt(_MORE):
-            self._take_frames(origin, frame, self._hold)
+        if frame.more:
+            self._take_frames(origin, frame.bytes, self._hold)
         else:
-            self._hold(origin, frame)
+            self._hold(origin, frame.bytes)
         # With work for longer than a pause it loses no time by one.
         too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
-        if too_many and self._unread.is_connected(client):
-            self._back_pressure.slow_down(client, name)
-
-    def _anybody(self) -> ClientOrigin:
-        """Receive the next message's sender."""
-        routing_id = self._socket.recv(_AT_ONCE)
-        if routing_id != self._last_origin.routing_id:
-            self._last_origin = ClientOrigin(routing_id, False)
-        return self._last_origin
-
-    def _somebody_known(self) -> ClientOrigin:
-        """Receive the next message's sender, and look up what it may do."""
-        return self._origin(self._socket.recv(_AT_ONCE, copy=False))
-
-    def _origin(self, name: zmq.Frame) -> ClientOrigin:
-        grant = None if self._authenticator is None else self._authenticator.grant(name)
-        return ClientOrigin(name.bytes, False, grant)
+        # The descriptor of a closed connection may belong to another client by now.
+        if too_many and client in self._routes and self._unread.is_connected(client):
+            self._back_pressure.slow_down(client, frame)
 
     def _add(self, origin: ClientOrigin, body: bytes) -> None:
         if not self._has_to_read_first(origin, body, monotonic()):
@@ -253,17 +239,24 @@ class ClientPort:
 
         ZeroMQ looks for room at a message's first frame, and takes the others in any case.
         """
+        route = self._routes.get(origin.routing_id)
+        if route is None:
+            self._drop_reply(origin, is_gone=True)
+            return False
         try:
-            self._send(origin.routing_id, _AT_ONCE_WITH_MORE)
+            self._send(route, _AT_ONCE_WITH_MORE)
         except zmq.ZMQError as error:
-            self.dropped_replies_total += 1
-            self._unread.lost(origin.routing_id, monotonic(), is_gone=error.errno == zmq.EHOSTUNREACH)
+            self._drop_reply(origin, is_gone=error.errno == zmq.EHOSTUNREACH)
             return False
         if origin.delimited:
             self._send(b"", _AT_ONCE_WITH_MORE)
         if self._unread.behind.get(origin.routing_id):
             self._unread.behind[origin.routing_id] = 0.0
         return True
+
+    def _drop_reply(self, origin: ClientOrigin, *, is_gone: bool) -> None:
+        self.dropped_replies_total += 1
+        self._unread.lost(origin.routing_id, monotonic(), is_gone=is_gone)
 
     def _take_frames(self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]) -> int:
         """Take a message that is not one frame: REQ's shape, or one to refuse. Return its size in bytes."""

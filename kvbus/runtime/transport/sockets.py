@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from struct import Struct
 
 import zmq
 
@@ -22,6 +23,7 @@ Log = Callable[[str, dict[str, object]], None]
 _ZERO_COPY_RECV = 10
 """pyzmq has no name for it."""
 _READABLE = int(zmq.POLLIN)
+_EVENT = Struct("=HI")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -79,6 +81,25 @@ def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: So
 def has_message(socket: zmq.Socket[bytes]) -> bool:
     """Say whether a message waits; to be told by an exception that none does costs several times as much."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
+
+
+def open_monitor(socket: zmq.Socket[bytes], port: str, events: int) -> zmq.Socket[bytes]:
+    """Return a socket that receives ``events`` of the listening ``socket``. A socket can have only one monitor."""
+    # libzmq's I/O thread blocks while a monitor is full, so there is no high-water mark.
+    monitor: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
+    monitor.setsockopt(zmq.RCVHWM, 0)
+    address = f"inproc://monitor-{port}"
+    socket.monitor(address, events)
+    monitor.connect(address)
+    return monitor
+
+
+def monitor_events(monitor: zmq.Socket[bytes]) -> list[tuple[int, int]]:
+    """Return the waiting events, each with its value. Source: zmq_socket_monitor(3)."""
+    events: list[tuple[int, int]] = []
+    while has_message(monitor):
+        events.append(_EVENT.unpack(monitor.recv_multipart(zmq.NOBLOCK)[0]))
+    return events
 
 
 def plain_send(socket: zmq.Socket[bytes]) -> Callable[[bytes, int], object]:

@@ -20,6 +20,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
 from kvbus.host_names import HostNames, Resolve, resolve
 from kvbus.runtime.transport.authentication import Authenticator
+from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.client_port import ClientPort
 from kvbus.runtime.transport.dialing import Dialer, no_key
 from kvbus.runtime.transport.faults import LinkFaults
@@ -98,6 +99,7 @@ class ZmqTransport:
                 self._authenticator.guard(self._client_socket, "client")
                 self._authenticator.guard(self._peer_socket, "peer")
                 self._authenticator.guard(publisher, "gossip")
+            self._connections = ClientConnections(self._client_socket, self._authenticator)
             bind(self._client_socket, listen.client, "client")
             bind(self._peer_socket, listen.peer, "peer")
             bind(publisher, listen.gossip, "gossip")
@@ -114,7 +116,7 @@ class ZmqTransport:
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
         show_key = no_key if self._authenticator is None else self._authenticator.keys.show
         self._dialer = partial(Dialer, HostNames(resolve), log, show_key=show_key)
-        self._clients = ClientPort(self._client_socket, intake, reply_bytes, metrics, self._authenticator)
+        self._clients = ClientPort(self._client_socket, intake, reply_bytes, metrics, self._connections)
         self._peers = peer_port(
             self._context,
             self._peer_socket,
@@ -225,7 +227,7 @@ class ZmqTransport:
     def watch(self, now: float) -> bool:
         """Follow connections and handshakes; say whether a link changed."""
         if self._authenticator is not None:
-            self._authenticator.watch(now)
+            self._authenticator.watch(now, self._connections.next_serial)
         self._gossip.watch(now)
         return self._peers.watch(now)
 
@@ -244,8 +246,9 @@ class ZmqTransport:
         return frames
 
     def hot_descriptors(self) -> list[int]:
-        """Return the descriptors that turn readable when requests or peer frames arrive (edge-triggered)."""
-        return [int(socket.getsockopt(zmq.FD)) for socket in (self._client_socket, self._peer_socket)]
+        """Return the descriptors that turn readable when messages arrive or clients disconnect (edge-triggered)."""
+        sockets = (self._client_socket, self._peer_socket)
+        return [*(int(socket.getsockopt(zmq.FD)) for socket in sockets), self._connections.descriptor()]
 
     def rare_descriptors(self) -> list[int]:
         """Return the descriptors of handshakes and connection monitors; gossip wakes nobody up."""
@@ -287,6 +290,7 @@ class ZmqTransport:
         """
         self._peers.close()
         self._gossip.close()
+        self._connections.close()
         if self._authenticator is not None:
             self._authenticator.close()
         self._client_socket.close(_LAST_REPLIES_MS)

@@ -1,0 +1,137 @@
+"""Client connections: give each one a name that is never reused, and detect when it closes.
+
+A routing id does not identify a connection, because a client may choose the id of a client that has disconnected. A
+socket monitor reports disconnects by file descriptor, and each message carries the descriptor that it arrived on.
+
+libzmq 4.3.5 reports a disconnect before it ends the connection's pipe (``stream_engine_base_t::error``). It frees the
+routing id only after a receive has reached the end of that pipe (``pipe_t::process_delimiter``). A reply therefore
+cannot reach a successor if the monitor is read between receiving and replying.
+
+Descriptors are reused too, and a connection's first request may be read after its descriptor has a new owner. In a
+secured cluster the serial number of the handshake tells the two apart. Without credentials there is no such number, so
+the closed connection counts as open until the new owner disconnects.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+
+import zmq
+
+from kvbus.core.request import ClientOrigin
+from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
+from kvbus.runtime.transport.sockets import monitor_events, open_monitor
+
+_ACCEPTED, _DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
+
+_Sender = bytes | str
+"""How a message identifies its connection: by the ZAP user id in a secured cluster, otherwise by the routing id."""
+
+
+class ClientConnections:
+    """The connections of the client socket, which must not be bound yet.
+
+    Attributes:
+        routes: The ZeroMQ routing id of each open connection, by the connection's name.
+        origin: Returns the origin of a message, given its routing id and its first frame.
+    """
+
+    def __init__(self, socket: zmq.Socket[bytes], authenticator: Authenticator | None) -> None:
+        self.routes: dict[bytes, bytes] = {}
+        self.origin = self._plain_origin if authenticator is None else self._secured_origin
+        self._socket = socket
+        self._authenticator = authenticator
+        self._monitor = open_monitor(socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
+        self._names = count()
+        self._origins: dict[_Sender, ClientOrigin] = {}
+        self._senders_by_descriptor: dict[int, list[_Sender]] = {}
+        # Their unread requests must keep the same name, which orders them after the earlier ones.
+        self._closed_senders: list[_Sender] = []
+        self._closed_descriptors: set[int] = set()
+        self._serial = 0
+        self._serial_at_close: dict[int, int] = {}
+
+    def descriptor(self) -> int:
+        """Return the descriptor that becomes readable when a client connects or disconnects (edge-triggered)."""
+        return int(self._monitor.getsockopt(zmq.FD))
+
+    def poll(self, *, is_drained: bool) -> bool:
+        """Process disconnects. Call this after receiving requests and before sending replies.
+
+        Args:
+            is_drained: The last receive found the socket empty, so closed connections have no unread requests.
+
+        Returns:
+            Whether to receive again at once. A closed connection keeps its routing id until the socket is drained.
+        """
+        if is_drained and self._closed_senders:
+            for sender in self._closed_senders:
+                del self._origins[sender]
+            self._closed_senders.clear()
+        self._read_monitor()
+        return bool(self._closed_senders)
+
+    def next_serial(self) -> int:
+        """Return a handshake's serial number, which exceeds those of all earlier connections on its descriptor."""
+        self._read_monitor()
+        self._serial += 1
+        return self._serial
+
+    def close(self) -> None:
+        """Stop monitoring. libzmq's I/O thread would block on the next event if only the reader were closed."""
+        self._socket.disable_monitor()
+        self._monitor.close(0)
+
+    def _plain_origin(self, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
+        return self._origins.get(routing_id) or self._register(routing_id, routing_id, frame)
+
+    def _secured_origin(self, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
+        assert self._authenticator is not None
+        user_id = str(frame.get("User-Id"))
+        origin = self._origins.get(user_id) or self._register(user_id, routing_id, frame)
+        # Credentials can be changed or revoked while the connection is open.
+        grant = self._authenticator.grant(user_id)
+        if grant is not origin.grant:
+            origin = self._origins[user_id] = origin._replace(grant=grant)
+        return origin
+
+    def _register(self, sender: _Sender, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
+        """Name the connection whose first message this is."""
+        self._read_monitor()
+        origin = self._origins[sender] = ClientOrigin(b"%d" % next(self._names), False)
+        descriptor = _source_descriptor(frame)
+        if descriptor is None or self._has_closed(sender, descriptor):
+            self._closed_senders.append(sender)
+        else:
+            self.routes[origin.routing_id] = routing_id
+            self._senders_by_descriptor.setdefault(descriptor, []).append(sender)
+        return origin
+
+    def _has_closed(self, sender: _Sender, descriptor: int) -> bool:
+        if isinstance(sender, str):
+            return handshake_serial(sender) <= self._serial_at_close.get(descriptor, 0)
+        return descriptor in self._closed_descriptors
+
+    def _read_monitor(self) -> None:
+        for event, value in monitor_events(self._monitor):
+            if event == _ACCEPTED:
+                self._closed_descriptors.discard(value)
+            elif event == _DISCONNECTED:
+                self._disconnect(value)
+            elif self._authenticator is not None:
+                self._authenticator.handshake_failed("client", value)
+
+    def _disconnect(self, descriptor: int) -> None:
+        self._closed_descriptors.add(descriptor)
+        self._serial_at_close[descriptor] = self._serial
+        for sender in self._senders_by_descriptor.pop(descriptor, ()):
+            del self.routes[self._origins[sender].routing_id]
+            self._closed_senders.append(sender)
+
+
+def _source_descriptor(frame: zmq.Frame) -> int | None:
+    """Return the descriptor that a frame arrived on, or None if the connection was reset before libzmq noted it."""
+    try:
+        return int(frame.get(zmq.SRCFD))
+    except zmq.ZMQError:
+        return None
