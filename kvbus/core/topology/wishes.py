@@ -44,14 +44,17 @@ class Wishes:
         self._links = links
 
     def read(self, op: str, fields: Mapping[str, object]) -> Wish:
-        """Return what a request asks for.
+        """Return the requested change as a function of the document that it will change.
+
+        This node's document may be out of date, and other changes may be decided first. Every check that depends on
+        members or keyspaces therefore belongs in the returned function, which raises ``BadRequest`` itself.
 
         Raises:
-            BadRequest: a field is missing or wrong, or it cannot be.
+            BadRequest: a field is missing or invalid.
         """
         name = _text(fields, "name")
         if op == "admin.keyspace":
-            return partial(changes.opened, keyspace=self._keyspace(name, fields))
+            return partial(self._open, name, fields)
         if op == "admin.join":
             self._refuse_stranger(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
@@ -84,22 +87,21 @@ class Wishes:
                 raise BadRequest(f"{member.name!r} is a member that is running; give the new node another name")
         return changes.joined(document, member, voter)
 
-    def _keyspace(self, name: str, fields: Mapping[str, object]) -> Keyspace:
-        """Return a keyspace with the settings that are given, and otherwise those that it has."""
-        known = self._keyspaces.get(name)
+    def _open(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
+        """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
+        keyspaces = {**self._keyspaces, **{each.name: each for each in document.keyspaces}}
+        known = keyspaces.get(name)
         mode = _one_of(_MODES, fields, "mode", "ap" if known is None else known.mode)
         if known is not None and known.mode != mode:
             raise BadRequest(f"{name} has mode {known.mode} for good; copy its data with kvbus dump and load")
         if _NAME.fullmatch(name) is None:
             raise BadRequest(f"{name[:64]!r} is no name; use 1 to 64 of A-Z a-z 0-9 _ . -")
         base = known or Keyspace(name=name, mode=mode)
-        if twin := next(
-            (each for each in self._keyspaces.values() if each.space == base.space and each != known), None
-        ):
+        if twin := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
             raise BadRequest(f"{name} has the same hash as {twin.name}; choose another name")
         if mode == "cp" and (wrong := [key for key in ("r", "w", "availability", "conflicts") if key in fields]):
             raise BadRequest(f"a majority answers in mode cp, and there are no siblings; leave out {', '.join(wrong)}")
-        return Keyspace(
+        keyspace = Keyspace(
             name=name,
             mode=mode,
             r=_replicas(fields, "r", base.r),
@@ -107,6 +109,7 @@ class Wishes:
             availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
         )
+        return changes.opened(document, keyspace)
 
 
 def _text(fields: Mapping[str, object], name: str, absent: str | None = None) -> str:

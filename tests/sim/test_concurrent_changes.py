@@ -1,0 +1,81 @@
+"""A topology change is validated against the document that it changes, also when the asked node is out of date."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace, space_of
+from kvbus.sim.world import World
+from tests.sim.test_lost_members import order
+from tests.sim.test_members import KEYS, ask, refusal, world_of
+
+
+def isolated_n3() -> World:
+    world = world_of(3, 1)
+    order(world, "n1", "keyspace", name="first")
+    world.timeline.run(2)
+    world.partition("n3 | n1,n2")
+    world.timeline.run(5)
+    return world
+
+
+def ask_n3_and_heal(world: World, op: str, **fields: object) -> Mapping[str, object]:
+    """Send a request to n3 while it is still partitioned, and return the reply that it gives afterwards."""
+    replies = []
+    client = world.open_plain_client("n3")
+    world.timeline.run(1)
+    client.ask({"op": f"admin.{op}", "deadline_ms": 15_000, **fields}, replies.append, patience=20)
+    world.timeline.run(0.3)
+    world.heal()
+    world.timeline.run(20, until=lambda: bool(replies))
+    world.timeline.run(3)
+    return replies[0]
+
+
+def served(world: World, name: str) -> set[Keyspace]:
+    return {process.node.keyspaces[name] for process in world.processes.values()}
+
+
+def names_with_one_hash() -> tuple[str, str]:
+    seen = {}
+    for name in (f"k{number}" for number in count()):
+        if (other := seen.setdefault(space_of(name), name)) != name:
+            return other, name
+    raise AssertionError
+
+
+@pytest.mark.parametrize(
+    ("mode", "late", "message"),
+    [
+        ("cp", {"mode": "ap"}, "has mode cp"),
+        ("ap", {"mode": "cp"}, "has mode ap"),
+        ("cp", {"w": 3}, "leave out w"),
+    ],
+)
+def test_a_request_that_conflicts_with_a_concurrently_added_keyspace_is_refused(mode, late, message):
+    world = isolated_n3()
+    order(world, "n1", "keyspace", name="ledger", mode=mode)
+    assert message in refusal(ask_n3_and_heal(world, "keyspace", name="ledger", **late))[1]
+    assert served(world, "ledger") == {Keyspace(name="ledger", mode=mode)}
+
+
+def test_a_request_without_a_mode_keeps_the_mode_of_a_concurrently_added_keyspace():
+    world = isolated_n3()
+    order(world, "n1", "keyspace", name="ledger", mode="cp")
+    assert ask_n3_and_heal(world, "keyspace", name="ledger")["ok"]
+    assert world.topology.state.keyspaces[-1] == Keyspace(name="ledger", mode="cp")
+
+
+def test_two_names_with_one_hash_cannot_be_added_concurrently():
+    world, (one, other) = isolated_n3(), names_with_one_hash()
+    order(world, "n1", "keyspace", name=one)
+    assert "same hash" in refusal(ask_n3_and_heal(world, "keyspace", name=other))[1]
+
+
+def test_concurrent_changes_of_different_settings_both_take_effect():
+    world = isolated_n3()
+    order(world, "n1", "keyspace", name="first", w=3)
+    assert ask_n3_and_heal(world, "keyspace", name="first", r=1)["ok"]
+    assert served(world, "first") == {Keyspace(name="first", r=1, w=3)}
