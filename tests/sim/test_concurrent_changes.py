@@ -79,3 +79,16 @@ def test_concurrent_changes_of_different_settings_both_take_effect():
     order(world, "n1", "keyspace", name="first", w=3)
     assert ask_n3_and_heal(world, "keyspace", name="first", r=1)["ok"]
     assert served(world, "first") == {Keyspace(name="first", r=1, w=3)}
+
+
+def test_a_change_that_looks_unnecessary_to_an_outdated_node_still_takes_effect():
+    world = isolated_n3()
+    order(world, "n1", "keyspace", name="first", w=3)
+    assert ask_n3_and_heal(world, "keyspace", name="first", w=2)["ok"]
+    assert served(world, "first") == {Keyspace(name="first", w=2)}
+
+
+def test_a_minority_does_not_report_success_from_its_outdated_document():
+    world = isolated_n3()
+    order(world, "n1", "weigh", name="n1", weight=2)
+    assert refusal(ask(world, "n3", "admin.weigh", name="n1", weight=1))[0] == "no_quorum"

@@ -12,6 +12,9 @@ preparing   enough voters have promised to take no lower ballot; then the highes
 accepting   enough voters have accepted it: it is decided, and everybody is told
 ==========  ==================================================================================================
 
+A change that seems to be in effect already goes through the preparing phase too, because the proposer's document may
+be out of date.
+
 Refused by a higher ballot, or without enough answers for a second, a proposer waits a random moment and begins again.
 Source: Lamport, Paxos Made Simple (2001).
 """
@@ -91,8 +94,9 @@ class Paxos:
         self._answers: dict[NodeIndex, str] = {}
         self._again_at = 0.0
         self._refusals = 0
-        # Whether others may have accepted what the first change led to.
-        self._is_proposed = False
+        # The change for which the current round began, and the change whose result voters may have accepted.
+        self._prepared_for: Change | None = None
+        self._proposed_for: Change | None = None
         # What this node says to itself.
         self._own: deque[bytes] = deque()
 
@@ -122,13 +126,14 @@ class Paxos:
         """Begin what is due; return when to come again at the latest."""
         for change in [each for each in self.changes if now >= each.deadline]:
             self.changes.remove(change)
-            change.done(self._why_not())
+            change.done(self._why_not(change))
         if now >= self._again_at:
             self._phase = _IDLE
             if self._wanted() is None:
                 return inf
             self._ballot = (max(self._ballot[0], self.kept.promised[0]) + 1, self._me)
             self._found, self._again_at = (NO_BALLOT, None), now + _ANSWER_SECONDS
+            self._prepared_for = self.changes[0]
             self._ask(PREPARE, {}, send)
             while self._own:
                 self._take(self._me, self._own.popleft(), now, send)
@@ -181,14 +186,21 @@ class Paxos:
         if self._phase == ACCEPTED and self._proposed is not None:
             self.learn(self._proposed)
             return
-        self._is_proposed = self._is_proposed or self._found[1] is None
-        if self._proposed is None:
-            self._phase = _IDLE
-        else:
-            self._ask(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
+        if self._proposed is None or self._proposed is self.kept.document:
+            self._phase, self._again_at = _IDLE, now
+            if self.changes and self.changes[0] is self._prepared_for:
+                # No newer document was decided before this round, so the change is in effect.
+                self._end(self.kept.document)
+            return
+        if self._found[1] is None:
+            self._proposed_for = self.changes[0]
+        self._ask(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
     def _wanted(self) -> Document | None:
-        """Return what the first open change leads to; those that hold already, or cannot be, are over."""
+        """Return the document that the first open change leads to, and end changes that are invalid or in effect.
+
+        The result is the current document if the voters have yet to confirm that the change is in effect.
+        """
         while self.changes:
             change, document = self.changes[0], self.kept.document
             try:
@@ -196,24 +208,29 @@ class Paxos:
             except ClientError as error:
                 self._end(error)
                 continue
-            if after is not document:
+            if after is not document or self._needs_confirmation(change):
                 return after
             self._end(document)
         return None
 
+    def _needs_confirmation(self, change: Change) -> bool:
+        """Say whether a client's change may seem to be in effect only because this node missed a newer document."""
+        # The first change needs every member's vote, so a member that has not voted has missed nothing.
+        is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
+        return change.deadline < inf and change is not self._proposed_for and not is_unchanged
+
     def _with_voters(self, after: Document | None) -> Document | None:
         """Have the first change name the memories of those who answer, so that the next one needs no more all."""
-        if after is None or self.kept.document.epoch > FIRST_EPOCH:
+        if after is None or after is self.kept.document or self.kept.document.epoch > FIRST_EPOCH:
             return after
         named = enumerate(after.entries)
         entries = (replace(each, voter=each.voter or self._answers.get(NodeIndex(node), "")) for node, each in named)
         return replace(after, entries=tuple(entries))
 
     def _end(self, outcome: Document | ClientError) -> None:
-        self._is_proposed = False
         self.changes.pop(0).done(outcome)
 
-    def _why_not(self) -> ClientError:
+    def _why_not(self, change: Change) -> ClientError:
         document = self.kept.document
         silent = [document.entries[node].member.name for node in document.voters() if node not in self._answers]
         needed, fix = "a majority", ""
@@ -224,7 +241,7 @@ class Paxos:
             elif len(silent) > 1:
                 fix = f" (start or upgrade them, or give them up together: kvbus leave {','.join(silent)} --lost)"
         told = f"a change of the members needs {needed}, and {', '.join(silent) or 'nobody'} did not answer{fix}"
-        if self._is_proposed:
+        if change is self._proposed_for:
             return RequestTimeout(f"{told}; it may still take place", details={"cause": "no majority"})
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
         return NoQuorum(f"{told}; nothing was changed", details=details)
