@@ -10,6 +10,7 @@ from kvbus.assembly import Assembly, layout
 from kvbus.config import NodeConfig
 from kvbus.core.addresses import is_wildcard
 from kvbus.core.topology import Topology
+from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.paxos import Kept
 from kvbus.identity import IdentityFile, do_not_wait
@@ -56,6 +57,14 @@ class DataDirectory:
         self.identity = self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
         self.topology = topology_of(self.config, document)
         self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
+        if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
+            # ``kept`` has the document as it was decided, so that the node proposes the correction.
+            log(
+                "keyspace_mode_restored",
+                {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
+            )
+            self.config = config.under(restored)
+            self.topology.renew(restored)
         if voter:
             self.kept = self.kept if self.identity.copy_of else replace(self.kept, voter=voter)
             self.save_topology(self.kept)
@@ -73,7 +82,11 @@ class DataDirectory:
     def _note_document(self, document: Document) -> None:
         """Keep earlier versions from opening the directory, and note new keyspaces' modes before there are data."""
         modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
-        noted = replace(self.identity, has_topology=document.epoch > 1, modes={**self.identity.modes, **modes})
+        served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
+        # A new keyspace may have the name of one that was removed from the configuration file.
+        added = {keyspace.name for keyspace in document.keyspaces} - served
+        modes = {name: mode for name, mode in self.identity.modes.items() if name not in added} | modes
+        noted = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
         if noted != self.identity:
             self._identity_file.save(replace(noted, hold_floor=None))
             self.identity = noted

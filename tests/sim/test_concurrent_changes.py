@@ -92,3 +92,35 @@ def test_a_minority_does_not_report_success_from_its_outdated_document():
     world = isolated_n3()
     order(world, "n1", "weigh", name="n1", weight=2)
     assert refusal(ask(world, "n3", "admin.weigh", name="n1", weight=1))[0] == "no_quorum"
+
+
+def test_a_cluster_whose_document_turned_a_cp_keyspace_into_ap_starts_with_its_cp_data():
+    world = world_of(3, 1)
+    order(world, "n1", "keyspace", name="ledger", mode="cp")
+    world.client("n1", keyspace="ledger").put_many(dict.fromkeys(KEYS, b"100"))
+    damaged = replace(world.topology.state.next(), keyspaces=(Keyspace(name="ledger", mode="ap"),))
+    for name, process in world.processes.items():
+        assert process.directory.save_topology(replace(process.directory.kept, document=damaged))
+        world.kill(name)
+    for name in world.names:
+        world.start(name)
+    world.settle()
+    world.timeline.run(5)
+    assert served(world, "ledger") == {Keyspace(name="ledger", mode="cp")}
+    # A new node has no record of the mode, so it depends on the repaired document.
+    world.join("n4")
+    world.timeline.run(30, until=lambda: "n4" in world.processes and not world.is_moving())
+    assert served(world, "ledger") == {Keyspace(name="ledger", mode="cp")}
+    client = world.client("n4", keyspace="ledger")
+    assert [client.get(key).values for key in KEYS] == [[b"100"]] * len(KEYS)
+
+
+def test_the_recorded_mode_of_a_keyspace_that_no_longer_exists_does_not_apply_to_a_new_one():
+    world = world_of(3, 1)
+    directory = world.processes["n1"].directory
+    directory.keep_modes({"former": "cp"}, lambda name: False)
+    order(world, "n1", "keyspace", name="former", mode="ap")
+    world.kill("n1")
+    world.start("n1")
+    world.timeline.run(5)
+    assert served(world, "former") == {Keyspace(name="former", mode="ap")}

@@ -225,6 +225,19 @@ def opened(document: Document, keyspace: Keyspace) -> Document:
     return replace(document.next(), keyspaces=(*others, keyspace))
 
 
+def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:
+    """Return ``document``, under the same epoch, with mode cp for every keyspace that has it in ``modes``.
+
+    Earlier versions could decide a document that turned a CP keyspace into an AP one. Its records are still CP
+    records, which the AP mode cannot read.
+    """
+    keyspaces = tuple(
+        Keyspace(name=each.name, mode="cp") if each.mode != "cp" and modes.get(each.name) == "cp" else each
+        for each in document.keyspaces
+    )
+    return document if keyspaces == document.keyspaces else replace(document, keyspaces=keyspaces)
+
+
 def _member(document: Document, name: str) -> NodeIndex:
     node = document.named(name)
     if node is None:

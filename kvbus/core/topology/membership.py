@@ -163,7 +163,7 @@ class Membership:
         document = self._paxos.kept.document
         if document.epoch <= self._topology.epoch:
             return
-        self._topology.renew(document)
+        self._topology.renew(self._wishes.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_closed = self.is_closed and document.entries[self._me].is_leaving
         tick.is_renewed = out.is_renewed = True
@@ -191,6 +191,8 @@ class Membership:
             return None
         if entry.voter != self._paxos.kept.voter:
             return partial(changes.joined, member=entry.member, voter=self._paxos.kept.voter)
+        if self._wishes.with_served_modes(document) is not document:
+            return self._wishes.restore_modes
         begun = [partition for partition, move in document.moves.items() if move.taker == me]
         over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
         wanted, ready = changes.wanted(document, me), self._copied(document)

@@ -67,6 +67,15 @@ class Wishes:
             return partial(changes.weighed, name=name, weight=_weight(fields))
         return partial(changes.lost if fields.get("lost") is True else changes.leaving, name=name)
 
+    def with_served_modes(self, document: Document) -> Document:
+        """Return ``document`` with mode cp for every keyspace that this node serves in that mode."""
+        return changes.with_cp_modes(document, {name: each.mode for name, each in self._keyspaces.items()})
+
+    def restore_modes(self, document: Document) -> Document:
+        """Return the next document if ``document`` has turned a CP keyspace into an AP one, and otherwise itself."""
+        restored = self.with_served_modes(document)
+        return document if restored is document else restored.next()
+
     def _refuse_stranger(self, fields: Mapping[str, object]) -> None:
         """Keep out a node whose file differs from the members': most of these they would refuse a link."""
         if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
@@ -89,7 +98,7 @@ class Wishes:
 
     def _open(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
         """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
-        keyspaces = {**self._keyspaces, **{each.name: each for each in document.keyspaces}}
+        keyspaces = {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
         known = keyspaces.get(name)
         mode = _one_of(_MODES, fields, "mode", "ap" if known is None else known.mode)
         if known is not None and known.mode != mode:
