@@ -7,6 +7,9 @@ since 1970), and three columns of :mod:`kvbus.core.columns`. An absent value is 
 A record is the revision (u64, little-endian), which is the index of the entry that wrote it, and the value. Where the
 revision's top bit is set, the time at which the value expires (u64) comes between them. A deleted key has no record.
 
+Applying a delete takes two log records: the first stores an empty record, and the second purges it. A power cut between
+them leaves the empty record behind, so every reader treats an empty record as an absent key.
+
 Applying reads no clock: for an entry those records have expired that had when its leader wrote it. Before anybody is
 told that a record has expired an entry removes it, so that it does not come back under a leader whose clock is slow.
 """
@@ -84,7 +87,8 @@ def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
 
 def expiry_of(record: bytes) -> int:
     """Return when a record expires (ms since 1970), 0 where it does not."""
-    return _REVISION.unpack_from(record, REVISION_BYTES)[0] if record[REVISION_BYTES - 1] & 0x80 else 0
+    expires = record and record[REVISION_BYTES - 1] & 0x80
+    return _REVISION.unpack_from(record, REVISION_BYTES)[0] if expires else 0
 
 
 def _record(index: int, value: bytes, expires_at_ms: int) -> bytes:
@@ -94,7 +98,7 @@ def _record(index: int, value: bytes, expires_at_ms: int) -> bytes:
 
 
 def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
-    """Return an entry that removes what has expired at ``keys``, and nothing else.
+    """Return an entry that removes the expired and the empty records at ``keys``, and nothing else.
 
     Nothing has the expected revision, so what is there stays unless its time is up.
     """
@@ -142,7 +146,7 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
                 record = records.get(key, present[key])
                 revision, _ = read_record(record, change.time_ms)
                 if _REVISION.pack(revision) != expected:
-                    if record and not revision:
+                    if record is not None and not revision:
                         records[key] = b""
                     found.append(_conflict(revision))
                     continue

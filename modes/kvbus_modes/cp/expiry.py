@@ -54,7 +54,10 @@ class Expiry:
             # What has expired there is left to the next leader.
             records = []
         for key, record in records:
-            if expiry := expiry_of(record):
+            if not record:
+                # A power cut has interrupted a delete.
+                found.append(key)
+            elif expiry := expiry_of(record):
                 # Of those that have expired, too: the next look tells whether they are gone.
                 self.note(group, expiry)
                 if expiry <= wall_ms:

@@ -53,7 +53,8 @@ class Sending:
         self.group, self.peer, self._snapshot = group, peer, snapshot
         index = group.log.applied
         self.place, self._index_term = Place(group.log.term, index, 0), group.log.term_at(index)
-        self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL))
+        # An empty record is the remainder of an interrupted delete, and would crash a node of an earlier version.
+        self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
         self.is_last = False
         self.sent_at = 0.0
 
