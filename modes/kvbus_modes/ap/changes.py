@@ -79,7 +79,7 @@ class Changes:
                     del self.listed[_head_of(key)]
 
     def remove(self, records: Mapping[bytes, bytes]) -> None:
-        """Take out of the trees what is about to be removed: no scan would meet a note of it."""
+        """Take purged ``records`` out of the Merkle trees at once, because no scan would find their keys later."""
         self._change(records)
         for key, record in records.items():
             counted = self.noted.pop(key, record)
