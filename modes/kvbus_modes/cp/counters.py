@@ -6,6 +6,9 @@ yet: a leader's log never changes before its own entries, so the entry is commit
 An increment that names itself (``once``) is done once, however often it is asked for: beside the number its entry
 writes a receipt, a record behind all user keys of the partition, under the hour and a hash. What is asked for again
 within an hour is answered with the number in the receipt. Leaders remove receipts that are older than two hours.
+
+An entry has one expiry time for all its keys, so a receipt is stored with the expiry time of its counter. That time
+means nothing for the receipt: lookups ignore it, and the removal of expired records skips receipts.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ Numbers = list[bytes | ClientError]
 MOST_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
 """Engine keys of users are no longer; those of receipts are."""
 _HOUR_MS = 3_600_000
+_BEFORE_ANY_EXPIRY_MS = 0
 _REMOVED_TOGETHER = 500
 _INTEGER = re.compile(rb"[+-]?[0-9]{1,19}")
 _LEAST, _MOST = -(1 << 63), (1 << 63) - 1
@@ -61,7 +65,7 @@ def increments(asked: Asked, ahead: Ahead, time_ms: int) -> tuple[Change, Number
     receipts = [[] if once is None else _receipts(key, once, time_ms) for once in asked.expected]
     names = [name for each in receipts for name in each]
     record, *told = ahead.find([key, *names])
-    known = {name: read_record(found, time_ms)[1] for name, found in zip(names, told, strict=True)}
+    known = {name: read_record(found, _BEFORE_ANY_EXPIRY_MS)[1] for name, found in zip(names, told, strict=True)}
     revision, values = read_record(record, time_ms)
     numbers: Numbers = []
     written: dict[bytes, bytes] = {}

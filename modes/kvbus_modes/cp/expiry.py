@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 
-from kvbus.core.keyspace import AFTER_ALL
+from kvbus.core.keyspace import AFTER_KEYS
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.entries import expiry_of
@@ -49,7 +49,8 @@ class Expiry:
         start = self._starts[0]
         head = next(each for each in self._heads(group) if start.startswith(each))
         try:
-            records = list(islice(self._engine.scan(start, head + AFTER_ALL), _RECORDS))
+            # The receipts of increments follow the user keys, and must outlive the TTL of their counters.
+            records = list(islice(self._engine.scan(start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
             # What has expired there is left to the next leader.
             records = []
