@@ -16,6 +16,7 @@ from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import Identity, Node
+from kvbus.core.readiness import Readiness
 from kvbus.core.topology import Topology
 from kvbus.core.topology.membership import Membership
 from kvbus.core.topology.paxos import Kept
@@ -200,7 +201,9 @@ def assemble(
     keyspaces = dict(config.keyspaces)
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
-    served = ServedModes(context, keyspaces, find_mode)
+    readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
+    context = replace(context, has_current_topology=readiness.has_current_topology)
+    served = ServedModes(context, keyspaces, find_mode, readiness)
     hello = _hello(config, topology, identity)
     handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
         topology=topology,
@@ -235,6 +238,7 @@ def assemble(
         held=held,
         membership=membership,
         watches=_watches(context, served),
+        readiness=readiness,
         tells_digests=config.faults_enabled,
     )
     return Assembly(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.readiness import Readiness
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import ServedKeyspace
 
@@ -16,7 +18,11 @@ class ServedModes:
     """
 
     def __init__(
-        self, context: ModeContext, keyspaces: dict[str, Keyspace], find_mode: Callable[[str], ModePlugin]
+        self,
+        context: ModeContext,
+        keyspaces: dict[str, Keyspace],
+        find_mode: Callable[[str], ModePlugin],
+        readiness: Readiness,
     ) -> None:
         """Create the modes of ``keyspaces``, which are those of ``context``.
 
@@ -25,6 +31,7 @@ class ServedModes:
         """
         self._context = context
         self._find_mode = find_mode
+        self._readiness = readiness
         self.keyspaces = keyspaces
         self.modes: dict[str, Mode] = {}
         self.frame_modes: dict[int, str] = {}
@@ -51,7 +58,8 @@ class ServedModes:
         return self.modes[keyspace.mode].leaders() if keyspace.mode == "cp" else None
 
     def _create(self, plugin: ModePlugin) -> None:
-        self.modes[plugin.name] = plugin.create(self._context)
+        # A rebuild may have begun or ended since the node started.
+        self.modes[plugin.name] = plugin.create(replace(self._context, is_filling=self._readiness.is_rebuilding))
         self.operations[plugin.name] = plugin.operations
         self.frame_modes |= dict.fromkeys(plugin.frame_kinds, plugin.name)
 

@@ -18,6 +18,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.quorum import mask_of
+from kvbus.core.readiness import Readiness
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -79,6 +80,7 @@ class Node:
         held: HeldOperations | None = None,
         membership: Membership | None = None,
         watches: Watches | None = None,
+        readiness: Readiness | None = None,
         open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None,
         tells_digests: bool = False,
     ) -> None:
@@ -101,6 +103,7 @@ class Node:
         self._held = held
         self._membership = membership
         self._watches = watches
+        self._readiness = readiness or Readiness(topology, links)
         self._open = open_keyspace
         self._tells_digests = tells_digests
         self._frame_modes = frame_modes
@@ -117,6 +120,8 @@ class Node:
             self.links.left()
         for reason in tick.fences:
             self.links.fenced(reason)
+        if tick.links or tick.is_filling:
+            self._readiness.take(tick)
         is_about_members = bool(tick.links or tick.jobs)
         heard: NodeIndex | None = None
         for peer, frame in tick.frames:
@@ -145,6 +150,12 @@ class Node:
             self._begin_held(self._held, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or bool(self.links.rejected_reason), out)
+        out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
+        if out.filled:
+            self._readiness.is_rebuilding = False
+
+    def _is_rebuilt(self) -> bool:
+        return self._readiness.has_current_topology() and not self._mode_lacks_data()
 
     def _open_keyspaces(self, out: Effects) -> None:
         """Serve what has been added or changed since the cluster was made."""
@@ -189,11 +200,34 @@ class Node:
         return held + sum(mode.pending() for mode in self.modes.values())
 
     def is_ready(self) -> bool:
-        """Say whether clients should be sent here, and whether another node can be spared."""
-        return not (self.starting or self.stopping or self.links.rejected_reason or self.lacks_data())
+        """Return whether clients should be sent here, and whether another node can be stopped."""
+        return not self.unready_reasons()
+
+    def unready_reasons(self) -> dict[str, str]:
+        """Return why this node is not ready: an explanation for each reason code. Empty if it is ready."""
+        reasons: dict[str, str] = {}
+        if self.starting:
+            reasons["starting"] = "the node is connecting to the other members"
+        if self.stopping:
+            reasons["stopping"] = "the node is stopping"
+        if self.links.rejected_reason:
+            reasons["not_accepted"] = f"no other member has accepted this node: {self.links.rejected_reason}"
+        if not self._readiness.has_current_topology():
+            reasons["outdated_topology"] = (
+                "the node's topology may be outdated; if this lasts, start the members that are down, and check this "
+                "node's links and free disk space"
+            )
+        if self.lacks_data():
+            reasons["rebuilding"] = (
+                "the node's replicas are incomplete; if this lasts, start or force-remove the members that are down"
+            )
+        return reasons
 
     def lacks_data(self) -> bool:
-        """Say whether a mode is yet to get what this node's data directory should have."""
+        """Return whether this node has yet to receive data that it should have."""
+        return self._readiness.is_rebuilding or self._mode_lacks_data()
+
+    def _mode_lacks_data(self) -> bool:
         found = [mode.status() for mode in self.modes.values()]
         return any(each.get("filling") or each.get("learners") for each in found)
 

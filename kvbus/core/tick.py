@@ -17,6 +17,7 @@ class Tick:
     ``jobs`` names the periodic jobs that are due, ``repairs`` partitions whose copies are to be compared now, and
     ``gossip`` holds what was published to this node. ``is_filling`` says that a peer knows this node with another data
     directory: the present one lacks what that had; ``has_left``, that this node is no member any more.
+    ``peer_epochs`` holds ``(peer, topology epoch)`` for each peer that has just accepted this node's hello.
     ``fell_silent``, which the node finds out, says that a peer may have done so since the last tick; ``is_stopping``,
     that the node stops as soon as nothing is pending; ``is_renewed``, that it has learnt a newer topology in this tick.
     """
@@ -35,6 +36,7 @@ class Tick:
         "links",
         "node_requests",
         "now",
+        "peer_epochs",
         "persisted",
         "repairs",
         "requests",
@@ -46,6 +48,7 @@ class Tick:
         self.now = now
         self.wall_ms = wall_ms
         self.links: list[tuple[NodeIndex, bool]] = []
+        self.peer_epochs: list[tuple[NodeIndex, int]] = []
         self.fences: list[str] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.requests: list[RequestColumns] = []
@@ -79,9 +82,9 @@ class Effects:
     ``peer_frames`` maps a peer to the frames of its one multipart message. ``fault_requests`` ask the world to break or
     fix links on purpose, and to answer. ``published`` is gossip: receivers' names and a frame for each. ``commit``
     asks for a group commit, whose end is told by ``Tick.persisted``. ``wake_at`` is the earliest time at which a step
-    is wanted without any arrival. ``filled`` says that this node has got back what its data directory lacked,
-    ``is_renewed`` that there are other members than before to talk to, and ``new_jobs`` are to be begun from here on:
-    by name, the seconds between two runs.
+    is wanted without any arrival. The node sets ``filled`` when all its modes have rebuilt the data directory;
+    ``is_renewed`` says that there are other members than before to talk to, and ``new_jobs`` are to be begun from here
+    on: by name, the seconds between two runs.
     """
 
     __slots__ = (

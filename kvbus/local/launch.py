@@ -128,15 +128,23 @@ def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
 
 def _is_ready(answer: Mapping[str, object], names: Sequence[str]) -> bool:
     members = answer.get("members")
-    # One that serves and is being filled has started; that may take long.
-    if not (answer.get("ready") or answer.get("lacks_data")) or not isinstance(members, dict):
+    if not (answer.get("ready") or _serves_while_waiting(answer)) or not isinstance(members, dict):
         return False
     states = cast("Mapping[str, object]", members)
     return all(states.get(name) == "up" for name in names)
 
 
 def _is_refused(answer: Mapping[str, object]) -> bool:
-    return answer.get("ready") is False and not answer.get("lacks_data")
+    return "not_accepted" in _reasons(answer) and not answer.get("lacks_data")
+
+
+def _serves_while_waiting(answer: Mapping[str, object]) -> bool:
+    """Return whether a node has started and waits for other members, which may take long."""
+    return bool(answer.get("lacks_data")) or list(_reasons(answer)) == ["outdated_topology"]
+
+
+def _reasons(answer: Mapping[str, object]) -> Mapping[str, str]:
+    return cast("Mapping[str, str]", answer.get("reasons", {}))
 
 
 def _refusal(answer: Mapping[str, object]) -> str | None:

@@ -9,7 +9,7 @@ beside gets, and for writes in the same columns, which take effect in their orde
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
@@ -69,6 +69,8 @@ class ModeContext:
     """A mode whose ``operations`` have ``watch`` tells here what it writes, while ``changes.is_on``."""
     repair_far_bytes_s: int = 0
     """The most that repairs send to other data centres in a second; 0: no bound."""
+    has_current_topology: Callable[[], bool] = lambda: True
+    """Returns False while a newer topology may exist. A mode must not end a rebuild until it returns True."""
 
 
 class Mode(Protocol):
@@ -122,7 +124,10 @@ class Mode(Protocol):
         return False
 
     def status(self) -> dict[str, int]:
-        """Return counters and gauges by name, for ``stats`` and metrics."""
+        """Return counters and gauges by name, for ``stats`` and metrics.
+
+        While ``filling`` or ``learners`` is not 0, the node is not ready and a rebuild of its data directory continues.
+        """
         return {"pending_operations": self.pending()}
 
 

@@ -263,4 +263,6 @@ def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple
     if (mode := node.modes.get("cp")) is not None:
         status = mode.status()
         told |= {"partitions_without_leader": status["groups_without_leader"], "learner_of": status["learners"]}
-    return node.is_ready(), told
+    if reasons := node.unready_reasons():
+        told["reasons"] = reasons
+    return not reasons, told

@@ -19,6 +19,7 @@ class Arrivals:
     def _begin(self) -> None:
         self.links: list[tuple[NodeIndex, bool]] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
+        self.peer_epochs: list[tuple[NodeIndex, int]] = []
         self.fences: list[str] = []
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
@@ -35,7 +36,7 @@ class Arrivals:
     def hand_over(self, tick: Tick) -> list[Call]:
         """Move everything into ``tick``; return the requests that are refused at once."""
         tick.links, tick.frames, tick.fences = self.links, self.frames, self.fences
-        tick.jobs, tick.gossip = self.jobs, self.gossip
+        tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
         tick.is_filling, tick.has_left = self.is_filling, self.has_left
         has_requests, self._has_requests, self.is_filling = self._has_requests, False, False
         self._begin()

@@ -34,6 +34,7 @@ class Greetings:
         welcome = greeted.assembly.handshake.hello_to(greeter.config.name)
         if self._judged(greeter, welcome, "welcome") is not None:
             return False
+        greeter.arrivals.peer_epochs.append((far, welcome.epoch))
         greeter.take_welcome(greeted.assembly.handshake.is_to_fill(hello))
         return True
 

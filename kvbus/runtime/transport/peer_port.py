@@ -92,6 +92,7 @@ class PeerPort:
         self._refusals_to_log = _REFUSALS_LOGGED_A_SECOND
         self._refilled_at = 0.0
         self._changes: list[tuple[NodeIndex, bool]] = []
+        self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._fences: list[str] = []
         # Whether a peer has said since the last tick that this node lacks what it had.
         self.is_filling = False
@@ -118,6 +119,7 @@ class PeerPort:
         """Move link changes and waiting frames into ``tick``, up to a bound; say whether more may be waiting."""
         if self._changes:
             tick.links, self._changes = self._changes, []
+            tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
         tick.is_filling, self.is_filling = self.is_filling, False
         tick.has_left, self.has_left = self.has_left, False
         if self._fences:
@@ -243,13 +245,15 @@ class PeerPort:
             refusal = None if hello is None else self._judge(hello)
             reason = None if refusal is None else refusal.reason
         except PeerProtocolError as error:
-            fills, reason = False, str(error)
+            fills, hello, reason = False, None, str(error)
         if reason is not None:
             self.refusals[name] = reason
             self._log_refusal(_THIS_NODE, name, reason)
             return
         link.up = True
         self._changes.append((peer, True))
+        if hello is not None:
+            self._peer_epochs.append((peer, hello.epoch))
         self._log("link_up", {"peer": name})
         self._joined(name, fills)
 

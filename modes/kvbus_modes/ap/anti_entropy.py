@@ -79,13 +79,17 @@ class AntiEntropy:
         self._far = FarCopies(context.me, context.topology)
         self._shared = self._owned_with_others()
         self.trees = Trees(replica)
-        self._filling = Filling(replica, self.trees, background, self._shared, EXCHANGE)
+        self._filling = Filling(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
+        # The peers with which a rebuild needs an exchange that begins under the newest topology.
+        self._to_repeat: list[NodeIndex] = []
 
     def renew(self) -> None:
         """Follow a newer topology."""
         # Others hold it, too.
         self._shared.clear()
         self._shared.update(self._owned_with_others())
+        self._filling.renew()
+        self._to_repeat = list(self._shared) if self._replica.is_filling else []
         changes, on_their_way = self._replica.changes, {partition for partition, _, _ in moving(self._topology.state)}
         changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
 
@@ -107,6 +111,7 @@ class AntiEntropy:
             self.trees.renew_old(tick.now)
         if tick.is_filling and not self._replica.is_filling:
             self._filling.begin()
+            self._to_repeat = list(self._shared)
         is_ordered = REPAIR_NOW in tick.jobs
         is_due = is_ordered or REPAIR_JOB in tick.jobs
         back = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
@@ -141,8 +146,13 @@ class AntiEntropy:
 
         What it has given away is not filled, and who takes that over has to hear so.
         """
+        if self._to_repeat:
+            busy = self._background.peers(EXCHANGE)
+            for peer in self._to_repeat:
+                self.exchange(peer, out, urgent=True)
+            self._to_repeat = [peer for peer in self._to_repeat if peer in busy]
         if self._filling.is_over() and all(move.giver != self._me for move in self._topology.state.moves.values()):
-            self._replica.is_filling, out.filled = False, True
+            self._replica.is_filling = False
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
         """Compare copies with ``peer``, if it can be reached and this is not under way.
@@ -200,10 +210,11 @@ class AntiEntropy:
     # ── the one who asks ──
 
     def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
-        is_whole = True
+        is_whole, compared = True, list[bytes]()
         for keyspace in list(self._keyspaces.values()):
             if self._replica.is_filling:
                 yield from self._filling.take_from(peer, keyspace)
+                compared += self._filling.complete_at(peer, keyspace)
             for partition in (yield from self._differing(keyspace, peer)):
                 if not is_all and self._far.is_left_to_others(peer, partition, self._links.reachable()):
                     is_whole = False
@@ -215,7 +226,7 @@ class AntiEntropy:
                     is_whole = False
         self._metrics.merkle_exchanges_total += 1
         if is_whole:
-            self._filling.compared(peer)
+            self._filling.compared(peer, compared)
             self._replica.unequal &= ~(1 << peer)
             yield Ask(frames.EQUAL, 0, b"")
         return b""

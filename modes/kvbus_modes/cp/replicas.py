@@ -133,7 +133,7 @@ class Replicas:
         if tick.is_filling:
             self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.groups), True
         if self._forgetful or self._noted is not None:
-            self._note_lost_votes(out)
+            self._note_lost_votes()
         for peer, is_up in tick.links:
             if is_up:
                 for group in self.groups.values():
@@ -177,15 +177,13 @@ class Replicas:
         if now < due_at:
             self.look_at = min(self.look_at, due_at)
 
-    def _note_lost_votes(self, out: Effects) -> None:
+    def _note_lost_votes(self) -> None:
         """Have the log say which replicas are learners; where the disk is full, as soon as there is room."""
         if self._forgetful:
             self._forgetful = {each: None for each in self._forgetful if not self._loses_votes(each)}
             self._noted = None if self._forgetful else self.engine.applied_lsn
         if self._noted is not None and self._noted <= self.engine.durable_lsn:
             self._noted = None
-            # Where there are AP keyspaces, too, their mode says when the directory has everything.
-            out.filled = out.filled or all(keyspace.mode == MODE for keyspace in self._context.keyspaces.values())
 
     def _loses_votes(self, number: int) -> bool:
         """Make a replica a learner; say whether the log has it: a full disk takes no note."""
