@@ -55,6 +55,8 @@ class _Checker:
             raise self._origin.error(
                 ("cluster", "join"), "a node that joins learns of the members; leave initial_members out"
             )
+        if settings.cluster.rejoin and not settings.cluster.join:
+            raise self._origin.error(("cluster", "rejoin"), "the node needs members to ask; set [cluster] join as well")
         for address in settings.cluster.join or ():
             self._address(("cluster", "join"), address)
         listen = self._listen()
@@ -90,6 +92,7 @@ class _Checker:
             keys=str(self._origin.path.parent.absolute() / settings.security.keys) if settings.security.keys else "",
             faults_enabled=settings.faults.enabled,
             join=tuple(settings.cluster.join or ()),
+            rejoin=settings.cluster.rejoin,
         )
 
     def _listen(self) -> Listen:

@@ -93,6 +93,17 @@ class IdentityFile:
         self._path_shown = path_shown
         self._mint = mint
 
+    def read(self) -> NodeIdentity | None:
+        """Return the stored identity without changing it, or None if there is none.
+
+        Raises:
+            CorruptionError: ``node.json`` cannot be read.
+        """
+        try:
+            return self._parse(self._disk.read(_PATH))
+        except FileNotFoundError:
+            return None
+
     def start(
         self, cluster: str, name: str, layout: str, wall_ms: int, wait: Callable[[float], object] = do_not_wait
     ) -> NodeIdentity:

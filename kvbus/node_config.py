@@ -62,6 +62,8 @@ class NodeConfig:
     faults_enabled: bool = False
     join: tuple[str, ...] = ()
     """Client addresses of members that a new node asks to be taken in by."""
+    rejoin: bool = False
+    """Whether a node that the cluster has removed empties its data directory at startup and joins as a new member."""
     configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     """The keyspaces of the file, where the cluster has decided on more since, or on other settings."""
     founders: tuple[Member, ...] = ()
@@ -126,6 +128,7 @@ class NodeConfig:
                 "replicas": self.replicas if isinstance(self.replicas, int) else dict(self.replicas),
                 **({"leader_dc": self.leader_dc} if self.leader_dc else {}),
                 **({"join": list(self.join)} if self.join else {"initial_members": list(map(_entry, self.members))}),
+                **({"rejoin": True} if self.rejoin else {}),
             },
             "keyspaces": {
                 name: {

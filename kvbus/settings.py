@@ -90,6 +90,7 @@ class ClusterSection(Section):
     leader_dc: Name | None = None
     initial_members: list[MemberEntry] | None = None
     join: list[str] | None = None
+    rejoin: bool = False
 
 
 class KeyspaceSection(Section):

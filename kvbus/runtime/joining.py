@@ -48,7 +48,7 @@ def joined(
     while True:
         for address in members:
             try:
-                reply = _ask(address, request, keys, attempt)
+                reply = ask(address, request, keys, attempt, _PATIENCE_SECONDS)
             except ClientError as error:
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
                     # An earlier version does not know the operation.
@@ -64,7 +64,7 @@ def joined(
         attempt += 1
 
 
-def _ask(address: str, request: bytes, keys: Keys | None, attempt: int) -> dict[str, object]:
+def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_seconds: float) -> dict[str, object]:
     """Send one request to a member and return its reply.
 
     Raises:
@@ -79,7 +79,7 @@ def _ask(address: str, request: bytes, keys: Keys | None, attempt: int) -> dict[
             keys.show(socket, attempt)
         socket.connect(address)
         socket.send(request)
-        if not socket.poll(int(_PATIENCE_SECONDS * 1000)):
+        if not socket.poll(int(timeout_seconds * 1000)):
             raise ClientError("nobody answers, or only nodes that have its cluster's key")
         reply = decode_map(socket.recv())
     except (zmq.ZMQError, CborError) as error:

@@ -34,6 +34,7 @@ from kvbus.runtime.logs import configure_logs
 from kvbus.runtime.metrics import NodeCollector, registry_for
 from kvbus.runtime.open_files import raise_open_files_limit
 from kvbus.runtime.process_worker import ProcessWorker
+from kvbus.runtime.rejoining import discard_former_member
 from kvbus.runtime.resources import resources
 from kvbus.runtime.scheduler import Scheduler
 from kvbus.runtime.service_manager import tell_serving
@@ -94,6 +95,8 @@ class Server:
         self._config = config
         self._metrics = Metrics(partial(resources, config.data_dir))
         self._disk = OsDisk(config.data_dir)
+        if config.rejoin:
+            discard_former_member(self._disk, config, self._event)
         self._directory = DataDirectory(
             self._disk,
             config,

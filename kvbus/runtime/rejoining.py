@@ -1,0 +1,91 @@
+"""``[cluster] rejoin``: empty the data directory of a former member, so that the node can join as a new member.
+
+An orchestrator gives a name and its volume to a new node after the previous node of that name has left. The directory
+is emptied only on proof that the cluster has removed its node: a topology document says so, either the one in the
+directory or that of a member. A removal is final, so an outdated document can only fail to prove it.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import cast
+
+from kvbus.config import NodeConfig
+from kvbus.errors import ClientError
+from kvbus.identity import IdentityFile, NodeIdentity
+from kvbus.runtime.disk.os_disk import OsDisk
+from kvbus.runtime.joining import ask
+from kvbus.runtime.transport.authentication import Keys
+from kvbus.runtime.transport.sockets import Log
+from kvbus.topology_file import TopologyFile
+from kvbus.wire.cbor import dumps
+
+_MARKER = "DISCARDING"
+"""This file exists while the directory is being emptied, so that the next start finishes after a crash."""
+_KEPT = (_MARKER, "LOCK", "lost+found")
+_TIMEOUT_SECONDS = 2.0
+
+
+def discard_former_member(disk: OsDisk, config: NodeConfig, log: Log) -> None:
+    """Empty the data directory if it belongs to a node of this name that the cluster has removed.
+
+    Raises:
+        CorruptionError: ``node.json`` or ``topology.json`` cannot be read. Nothing is deleted.
+    """
+    if _MARKER not in disk.list():
+        if not _was_removed(disk, config, log):
+            return
+        disk.replace(_MARKER, b"")
+    log("former_member_discarded", {"data_dir": config.data_dir})
+    # node.json goes first: without it, no version of kvbus starts from the files that remain after a crash.
+    Path(disk.root, "node.json").unlink(missing_ok=True)
+    disk.sync_folder()
+    for path in Path(disk.root).iterdir():
+        if path.name in _KEPT:
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    disk.sync_folder()
+    disk.remove(_MARKER)
+    disk.sync_folder()
+
+
+def _was_removed(disk: OsDisk, config: NodeConfig, log: Log) -> bool:
+    document = TopologyFile(disk, config.data_dir).read()
+    identity = IdentityFile(disk, config.data_dir).read()
+    if document is None or identity is None or (identity.cluster, identity.name) != (config.cluster, config.name):
+        return False
+    node = document.named(config.name)
+    if node is None:
+        return any(entry.member.name == config.name for entry in document.entries)
+    # A node that was force-removed while it was down has not heard of its removal.
+    nodes = _current_nodes(config, log)
+    if node >= len(nodes) or not _is_same_cluster(identity, nodes):
+        return False
+    return (nodes[node]["name"], nodes[node]["status"]) == (config.name, "gone")
+
+
+def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object]]:
+    """Return the topology's nodes, by short id, from the first member that answers; none if no member does."""
+    keys = Keys(Path(config.keys)) if config.keys else None
+    for attempt, address in enumerate(config.join):
+        try:
+            reply = ask(address, dumps({"id": 1, "op": "topology"}), keys, attempt, _TIMEOUT_SECONDS)
+        except ClientError as error:
+            log("membership_not_checked", {"asked": address, "reason": str(error)})
+        else:
+            return cast("Sequence[Mapping[str, object]]", reply["nodes"])
+    return ()
+
+
+def _is_same_cluster(identity: NodeIdentity, nodes: Sequence[Mapping[str, object]]) -> bool:
+    """Say whether ``nodes`` include a peer that this directory has met; two clusters may have the same name.
+
+    A directory that has met no peer holds no data.
+    """
+    met = {known.node_id for known in identity.known.values()}
+    return not met or any(node.get("node_id") in met for node in nodes)
