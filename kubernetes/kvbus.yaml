@@ -1,4 +1,5 @@
-# Three nodes, each on a disk of its own, and those that join later. Apply it before autoscale.yaml.
+# Three initial nodes and the nodes that join later, each with its own volume. See docs/KUBERNETES.md.
+# Apply this file with apply.sh, which keeps the current number of pods, and before autoscale.yaml.
 # With keys, if there are some (docs/KEYS.md): kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
 # Without them all is plain text: let a NetworkPolicy say who may connect.
 apiVersion: v1
@@ -33,11 +34,12 @@ metadata:
   labels: { app: kvbus }
 spec:
   serviceName: kvbus
+  # Do not delete this line: kubectl apply would then scale an existing cluster down to one pod.
   replicas: 3
   # The first ones wait for each other.
   podManagementPolicy: Parallel
-  # A pod that comes back under the name of one that has left is a new node, and needs an empty disk.
-  persistentVolumeClaimRetentionPolicy: { whenScaled: Delete, whenDeleted: Retain }
+  # Kubernetes cannot tell whether a node has left the cluster, so it must never delete a volume.
+  persistentVolumeClaimRetentionPolicy: { whenScaled: Retain, whenDeleted: Retain }
   selector:
     matchLabels: { app: kvbus }
   template:
@@ -66,6 +68,8 @@ spec:
               else
                 export KVBUS_NODE__HOST="$HOSTNAME.kvbus"
                 export KVBUS_CLUSTER__JOIN='["tcp://kvbus-0.kvbus:7400", "tcp://kvbus-1.kvbus:7400", "tcp://kvbus-2.kvbus:7400"]'
+                # If the volume belongs to a node that has left the cluster, empty it and join as a new node.
+                export KVBUS_CLUSTER__REJOIN=true
               fi
               if [ -e /keys/cluster.key ]; then export KVBUS_SECURITY__KEYS=/keys; fi
               exec kvbus node --config /dev/null

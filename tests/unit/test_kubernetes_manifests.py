@@ -59,7 +59,8 @@ def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: i
     program = (
         "import json, os; from pathlib import Path; from kvbus.config import load_config\n"
         "config = load_config(Path('/dev/null'), os.environ)\n"
-        "print(json.dumps([config.name, len(config.members), len(config.join), config.members[0].client]))"
+        "members = config.members\n"
+        "print(json.dumps([config.name, len(members), len(config.join), members[0].client, config.rejoin]))"
     )
     done = subprocess.run(
         [*container["command"], f'{begin}exec "$PYTHON" -c "$PROGRAM"'],
@@ -71,7 +72,7 @@ def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: i
     )
     assert done.returncode == 0, done.stderr
     first = pod if join else "kvbus-0"
-    assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400"]
+    assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400", bool(join)]
 
 
 def test_the_controller_may_change_the_statefulset_that_it_is_for_and_nothing_else() -> None:

@@ -1,0 +1,66 @@
+# kvbus autoscale, which changes the StatefulSet's replicas and nothing else.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: kvbus-autoscale
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: kvbus-autoscale
+rules:
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    resourceNames: [kvbus]
+    verbs: [get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: kvbus-autoscale
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvbus-autoscale }
+subjects:
+  - { kind: ServiceAccount, name: kvbus-autoscale }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: kvbus-autoscale
+  labels: { app: kvbus-autoscale }
+spec:
+  replicas: 1
+  # Two of them would take steps at the same time.
+  strategy: { type: Recreate }
+  selector:
+    matchLabels: { app: kvbus-autoscale }
+  template:
+    metadata:
+      labels: { app: kvbus-autoscale }
+    spec:
+      serviceAccountName: kvbus-autoscale
+      enableServiceLinks: false
+      securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
+      containers:
+        - name: autoscale
+          image: kvbus
+          command: [sh, -ec, 'if [ -e /keys/admin.key ]; then export KVBUS_KEY=/keys/admin.key; fi; exec kvbus autoscale "$@"', sh]
+          args:
+            - --provider=kubernetes
+            - --namespace=$(NAMESPACE)
+            - --connect=kvbus-0.kvbus:7400,kvbus-1.kvbus:7400,kvbus-2.kvbus:7400
+            - --min=3
+            - --max=6
+            - --http=0.0.0.0:7404
+          env:
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+          ports:
+            - { name: http, containerPort: 7404 }
+          resources:
+            requests: { cpu: 50m, memory: 128Mi }
+          volumeMounts:
+            - { name: keys, mountPath: /keys, readOnly: true }
+      volumes:
+        - name: keys
+          secret: { secretName: kvbus-keys, optional: true, defaultMode: 0400 }

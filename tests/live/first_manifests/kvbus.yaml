@@ -1,0 +1,120 @@
+# Three nodes, each on a disk of its own, and those that join later. Apply it before autoscale.yaml.
+# With keys, if there are some (docs/KEYS.md): kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
+# Without them all is plain text: let a NetworkPolicy say who may connect.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvbus
+  labels: { app: kvbus }
+spec:
+  clusterIP: None
+  # Nodes have to find each other before they are ready.
+  publishNotReadyAddresses: true
+  selector: { app: kvbus }
+  ports:
+    - { name: client, port: 7400 }
+    - { name: peer, port: 7401 }
+    - { name: gossip, port: 7402 }
+    - { name: http, port: 7403 }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvbus
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: kvbus }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: kvbus
+  labels: { app: kvbus }
+spec:
+  serviceName: kvbus
+  replicas: 3
+  # The first ones wait for each other.
+  podManagementPolicy: Parallel
+  # A pod that comes back under the name of one that has left is a new node, and needs an empty disk.
+  persistentVolumeClaimRetentionPolicy: { whenScaled: Delete, whenDeleted: Retain }
+  selector:
+    matchLabels: { app: kvbus }
+  template:
+    metadata:
+      labels: { app: kvbus }
+    spec:
+      enableServiceLinks: false
+      # A stop finishes what is under way.
+      terminationGracePeriodSeconds: 30
+      securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: kvbus }
+      containers:
+        - name: kvbus
+          image: kvbus
+          command: [sh, -ec]
+          args:
+            - |
+              export KVBUS_NODE__NAME="$HOSTNAME"
+              if [ "${HOSTNAME##*-}" -lt 3 ]; then
+                export KVBUS_CLUSTER__INITIAL_MEMBERS="$FIRST_MEMBERS"
+              else
+                export KVBUS_NODE__HOST="$HOSTNAME.kvbus"
+                export KVBUS_CLUSTER__JOIN='["tcp://kvbus-0.kvbus:7400", "tcp://kvbus-1.kvbus:7400", "tcp://kvbus-2.kvbus:7400"]'
+              fi
+              if [ -e /keys/cluster.key ]; then export KVBUS_SECURITY__KEYS=/keys; fi
+              exec kvbus node --config /dev/null
+          env:
+            - { name: KVBUS_NODE__DATA_DIR, value: /data }
+            - { name: KVBUS_CLUSTER__NAME, value: kvbus }
+            - { name: KVBUS_CLUSTER__RAFT_GROUPS, value: "8" }
+            - { name: KVBUS_LISTEN__CLIENT, value: "tcp://0.0.0.0:7400" }
+            - { name: KVBUS_LISTEN__PEER, value: "tcp://0.0.0.0:7401" }
+            - { name: KVBUS_LISTEN__GOSSIP, value: "tcp://0.0.0.0:7402" }
+            - { name: KVBUS_LISTEN__HTTP, value: "0.0.0.0:7403" }
+            - { name: KVBUS_SECURITY__INSECURE, value: "true" }
+            - name: FIRST_MEMBERS
+              value: |
+                [
+                  { name = "kvbus-0", client = "tcp://kvbus-0.kvbus:7400", peer = "tcp://kvbus-0.kvbus:7401", gossip = "tcp://kvbus-0.kvbus:7402" },
+                  { name = "kvbus-1", client = "tcp://kvbus-1.kvbus:7400", peer = "tcp://kvbus-1.kvbus:7401", gossip = "tcp://kvbus-1.kvbus:7402" },
+                  { name = "kvbus-2", client = "tcp://kvbus-2.kvbus:7400", peer = "tcp://kvbus-2.kvbus:7401", gossip = "tcp://kvbus-2.kvbus:7402" },
+                ]
+          ports:
+            - { name: client, containerPort: 7400 }
+            - { name: peer, containerPort: 7401 }
+            - { name: gossip, containerPort: 7402 }
+            - { name: http, containerPort: 7403 }
+          # The load that kvbus autoscale goes by is a share of one whole processor.
+          resources:
+            requests: { cpu: "1", memory: 1Gi }
+          startupProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 5
+            failureThreshold: 720
+          livenessProbe:
+            httpGet: { path: /healthz, port: http }
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 5
+            timeoutSeconds: 5
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: keys, mountPath: /keys, readOnly: true }
+      volumes:
+        - name: keys
+          secret: { secretName: kvbus-keys, optional: true, defaultMode: 0400 }
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 20Gi }
