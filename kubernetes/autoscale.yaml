@@ -39,10 +39,18 @@ spec:
     spec:
       serviceAccountName: kvbus-autoscale
       enableServiceLinks: false
-      securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: { type: RuntimeDefault }
       containers:
         - name: autoscale
           image: kvbus
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
           command: [sh, -ec, 'if [ -e /keys/admin.key ]; then export KVBUS_KEY=/keys/admin.key; fi; exec kvbus autoscale "$@"', sh]
           args:
             - --provider=kubernetes

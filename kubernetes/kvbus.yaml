@@ -47,9 +47,16 @@ spec:
       labels: { app: kvbus }
     spec:
       enableServiceLinks: false
+      automountServiceAccountToken: false
       # A stop finishes what is under way.
       terminationGracePeriodSeconds: 30
-      securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        # Otherwise each mount changes every file's owner, which looks like a restored copy on some file systems.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -59,6 +66,10 @@ spec:
       containers:
         - name: kvbus
           image: kvbus
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
           command: [sh, -ec]
           args:
             - |

@@ -94,3 +94,13 @@ def test_the_apply_script_keeps_the_number_of_pods(namespace, installed):
 def test_the_apply_script_creates_three_pods(namespace):
     namespace.plane.run("kubernetes/apply.sh", "--namespace", namespace.name)
     assert namespace.replicas == 3
+
+
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_the_pods_pass_pod_security_restricted_and_use_a_local_image(namespace, upgraded):
+    if upgraded:
+        namespace.apply(FIRST)
+    namespace.kubectl("label", "namespace", namespace.name, "pod-security.kubernetes.io/warn=restricted")
+    assert "PodSecurity" not in namespace.apply(CURRENT).stderr
+    pods = [item["spec"]["template"]["spec"] for item in namespace.get("statefulsets,deployments")["items"]]
+    assert [each["imagePullPolicy"] for pod in pods for each in pod["containers"]] == ["IfNotPresent"] * 2
