@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 from math import inf
@@ -10,6 +10,7 @@ from typing import cast
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
+from kvbus.core.forward_filter import ForwardFilter
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Locator
 from kvbus.core.quorum import mask_of
@@ -46,7 +47,6 @@ _TIME_JOB = "raft"
 _OF_GROUPS = (frames.RAFT, frames.BEATS, frames.BEAT_ANSWERS)
 _BATCH_BITS = 38
 _RETRY_AFTER_MS = 20
-_MOST_FORWARDS = 4096
 _HAND_OVER_SECONDS = 2.0
 _UNSENT_SECONDS = 2.0
 _SWEEP_SECONDS = 0.05
@@ -68,8 +68,7 @@ class CpMode(Mode):
         self._scans = Scans(topology.raft_group_of, self._ask, self._read_own, self._end_scan)
         self._gathering = Gathering()
         self._output = Output()
-        # Forwarded writes that came, so that one that comes twice is done once.
-        self._taken: OrderedDict[tuple[NodeIndex, int], None] = OrderedDict()
+        self._forwards = ForwardFilter(_BATCH_BITS)
         # Answers for peers to which the link is down, and until when they are of use.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
         # When requests that are open are looked through next.
@@ -234,11 +233,8 @@ class CpMode(Mode):
             raise PeerProtocolError(f"no CP frame has kind {head.kind:#x}")
 
     def _serve_forward(self, peer: NodeIndex, head: Head, asked: Asked, now: float, out: Effects) -> None:
-        if (peer, head.batch) in self._taken:
+        if not self._forwards.accept(peer, head.batch):
             return
-        self._taken[peer, head.batch] = None
-        if len(self._taken) > _MOST_FORWARDS:
-            self._taken.popitem(last=False)
         if asked.group not in self._replicas.groups:
             # It has moved, and the sender is about to hear where.
             self._answer_peer(peer, head, Moved(None, False), 0, now, out)
