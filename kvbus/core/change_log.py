@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container, Iterable
+from itertools import takewhile
 
 _MOST_KEYS = 65_536
 _MOST_BYTES = 16 << 20
@@ -52,6 +53,12 @@ class ChangeLog:
         self._known_after = self.last
         self._numbers.clear()
         self._bytes = 0
+
+    def keys_after(self, number: int) -> list[bytes] | None:
+        """Return all keys that changed after ``number``, or None if some of them are forgotten."""
+        if number < self._known_after:
+            return None
+        return [key for key, _ in takewhile(lambda entry: entry[1] > number, reversed(self._numbers.items()))]
 
     def since(
         self, number: int, heads: Container[bytes], head_bytes: int, prefix: bytes, most: int

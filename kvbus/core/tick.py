@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvbus.core.request import Call, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import ClientError
@@ -20,10 +22,12 @@ class Tick:
     ``peer_epochs`` holds ``(peer, topology epoch)`` for each peer that has just accepted this node's hello.
     ``fell_silent``, which the node finds out, says that a peer may have done so since the last tick; ``is_stopping``,
     that the node stops as soon as nothing is pending; ``is_renewed``, that it has learnt a newer topology in this tick.
+    ``disconnected`` names client connections that have closed; a name recurs if more of its ``node_requests`` follow.
     """
 
     __slots__ = (
         "append_failed",
+        "disconnected",
         "fell_silent",
         "fences",
         "frames",
@@ -57,6 +61,7 @@ class Tick:
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
         self.repairs: list[int] = []
+        self.disconnected: Sequence[bytes] = ()
         self.persisted: Lsn | None = None
         self.append_failed = self.fell_silent = self.is_filling = self.is_stopping = self.is_renewed = self.has_left = (
             False
@@ -72,6 +77,7 @@ class Tick:
             or self.node_requests
             or self.scans
             or self.jobs
+            or self.disconnected
             or self.persisted is not None
         )
 

@@ -7,17 +7,18 @@ what it was told late or twice does no harm.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from dataclasses import dataclass
+from itertools import count
 from math import inf
 from struct import pack
 from typing import cast
 
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace
-from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, Call, NodeRequest, Options, ScanRequest
+from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
+from kvbus.core.waiting_watches import EngineHeads, WaitingWatches, Watch, partition_mask
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -38,20 +39,6 @@ _LOOK_SECONDS = 2.0
 """So often it is looked whether partitions have a leader; without one at two looks, whoever waits is sent elsewhere."""
 _FORGET_SECONDS = 60.0
 """After so long without a watching client changes are not noted any more."""
-
-
-@dataclass(slots=True)
-class _Watch:
-    """A request that waits for changes after ``number``; the copies of ``partitions`` are here."""
-
-    call: Call
-    keyspace: Keyspace
-    partitions: Collection[int]
-    heads: frozenset[bytes]
-    prefix: bytes
-    number: int
-    until: float
-    is_led: bool = True
 
 
 class Watches:
@@ -80,7 +67,9 @@ class Watches:
         self._engine = engine
         self._changes = changes
         self._leaders = leaders
-        self._waiting: list[_Watch] = []
+        self._waiting = WaitingWatches()
+        self._ids = count()
+        # No change up to this number concerns a waiting watch.
         self._looked_at: int = 0
         self._look_at = 0.0
         self._forget_at = self.due = inf
@@ -92,7 +81,7 @@ class Watches:
         A client that begins gets all keys that a read would find: this node's own copy may be behind.
 
         Raises:
-            ClientError: it is wrong, or this node cannot tell.
+            ClientError: The request is invalid, this node cannot serve it, or too many watches wait.
         """
         fields = request.fields
         keyspace = self._keyspaces.get(cast("str", fields.get("ks", DEFAULT_KEYSPACE)))
@@ -122,11 +111,11 @@ class Watches:
             ]
         longest = deadline_ms * DEADLINE_SHARE
         seconds = min(cast("int", fields.get("wait_ms", longest)), longest) / 1000
-        heads = frozenset(map(keyspace.engine_head, partitions))
+        heads = EngineHeads.of(keyspace, partitions)
         number = self._number(cast("bytes", position))
-        watch = _Watch(request.call, keyspace, partitions, heads, prefix, number, now + seconds)
+        watch = Watch(next(self._ids), request.call, keyspace, heads, prefix, number, now + seconds)
         if not self._answer(watch, now, out):
-            self._waiting.append(watch)
+            self._waiting.add(watch)
             self.due = min(self.due, watch.until)
         return []
 
@@ -134,20 +123,26 @@ class Watches:
         """Answer those for whom there is something, or who have waited for long."""
         if not self._waiting and self._forget_at == inf:
             return
+        waiting = self._waiting
+        for client in tick.disconnected:
+            waiting.remove_client(client)
         if tick.is_renewed:
-            self._waiting = [watch for watch in self._waiting if not self._has_moved(watch, out)]
-        if self._waiting and tick.now >= self._look_at:
+            self._fail_moved(out)
+        if waiting and tick.now >= self._look_at:
             self._look_at = tick.now + _LOOK_SECONDS
-            self._waiting = [watch for watch in self._waiting if not self._is_cut_off(watch, out)]
-        if self._waiting and (refusal := self._refusal(is_stopping)):
-            waiting, self._waiting = self._waiting, []
-            for watch in waiting:
-                out.fail(watch.call, refusal)
-        elif self._changes.last != self._looked_at or tick.now >= self.due:
-            self._waiting = [watch for watch in self._waiting if not self._answer(watch, tick.now, out)]
+            self._fail_leaderless(out)
+        if waiting and (refusal := self._refusal(is_stopping)):
+            for watch in waiting.all():
+                self._fail(watch, refusal, out)
+        if waiting and self._changes.last != self._looked_at:
+            changed = self._changes.keys_after(self._looked_at)
+            for watch in waiting.all() if changed is None else waiting.matching(changed):
+                self._wake(watch, tick.now, out)
         self._looked_at = self._changes.last
-        self.due = min((watch.until for watch in self._waiting), default=self._forget_at)
-        if any(watch.keyspace.mode == "cp" for watch in self._waiting):
+        while (earliest := waiting.next_to_time_out()) is not None and earliest.until <= tick.now:
+            self._wake(earliest, tick.now, out)
+        self.due = self._forget_at if earliest is None else earliest.until
+        if waiting.in_cp:
             self.due = min(self.due, self._look_at)
         if tick.now >= self._forget_at and not self._waiting:
             self._changes.switch(False)
@@ -163,27 +158,38 @@ class Watches:
             return ReadOnly("the node's disk is full, so it does not get what is written; ask another one")
         return None
 
-    def _has_moved(self, watch: _Watch, out: Effects) -> bool:
-        """Refuse a watch if a copy that it is about has moved away; say whether one has."""
-        has_moved = not self._here(watch.keyspace).issuperset(watch.partitions)
-        if has_moved:
-            out.fail(watch.call, StaleEpoch(_MOVED))
-        return has_moved
+    def _fail_moved(self, out: Effects) -> None:
+        """Fail the watches on partitions whose replica has left this node."""
+        here = {name: partition_mask(self._here(keyspace)) for name, keyspace in self._keyspaces.items()}
+        for watch in self._waiting.all():
+            if watch.heads.partitions & ~here[watch.keyspace.name]:
+                self._fail(watch, StaleEpoch(_MOVED), out)
 
-    def _is_cut_off(self, watch: _Watch, out: Effects) -> bool:
-        was_led, watch.is_led = watch.is_led, self._are_led(watch.keyspace, watch.partitions)
-        is_cut_off = not (was_led or watch.is_led)
-        if is_cut_off:
-            out.fail(watch.call, NoQuorum(_NO_LEADER))
-        return is_cut_off
+    def _fail_leaderless(self, out: Effects) -> None:
+        """Fail the watches that lack a leader at this check and lacked one at the previous check."""
+        leaderless = {name: self._leaderless(keyspace) for name, keyspace in self._keyspaces.items()}
+        for watch in self._waiting.all():
+            was_led, watch.is_led = watch.is_led, not watch.heads.partitions & leaderless[watch.keyspace.name]
+            if not (was_led or watch.is_led):
+                self._fail(watch, NoQuorum(_NO_LEADER), out)
 
-    def _answer(self, watch: _Watch, now: float, out: Effects) -> bool:
+    def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
+        self._waiting.remove(watch)
+        out.fail(watch.call, error)
+
+    def _wake(self, watch: Watch, now: float, out: Effects) -> None:
+        """Answer a waiting watch if it has a change or has timed out."""
+        watch.number = max(watch.number, self._looked_at)
+        if self._answer(watch, now, out):
+            self._waiting.remove(watch)
+
+    def _answer(self, watch: Watch, now: float, out: Effects) -> bool:
         """Answer a watch if it is time to; say whether it was."""
         found = self._changes.since(watch.number, watch.heads, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS)
         if found is not None and not found[0] and now < watch.until:
             watch.number = found[1]
             return False
-        if not self._are_led(watch.keyspace, watch.partitions):
+        if watch.heads.partitions & self._leaderless(watch.keyspace):
             out.fail(watch.call, NoQuorum(_NO_LEADER))
             return True
         watch.call.fields = (
@@ -200,7 +206,7 @@ class Watches:
             raise StaleEpoch("no partition has a copy here; ask another node")
         if not wanted <= here:
             raise StaleEpoch(_MOVED)
-        if not self._are_led(keyspace, wanted):
+        if partition_mask(wanted) & self._leaderless(keyspace):
             raise NoQuorum(_NO_LEADER)
         return sorted(wanted)
 
@@ -209,9 +215,10 @@ class Watches:
         owners = topology.owners if keyspace.mode != "cp" else [topology.raft_owners[g] for g in topology.raft_group_of]
         return {partition for partition, row in enumerate(owners) if self._me in row}
 
-    def _are_led(self, keyspace: Keyspace, partitions: Collection[int]) -> bool:
+    def _leaderless(self, keyspace: Keyspace) -> int:
+        """Return a mask of the partitions that need a leader and have none."""
         led = self._leaders(keyspace)
-        return led is None or set(partitions) <= set(led)
+        return 0 if led is None else ~partition_mask(led)
 
     def _position(self, number: int) -> bytes:
         return pack(">QQ", self._incarnation, number)

@@ -28,6 +28,7 @@ class Port:
         self._address = topology.members[0].client
         self._credentials = Credentials("" if keys is None else keys / "admin.key")
         self.requests = {}
+        self.disconnected = set()
 
     def connect(self, routing_id=None):
         socket = self._context.socket(zmq.DEALER)
@@ -46,6 +47,8 @@ class Port:
         tick = Tick(0.0, 0)
         self.transport.receive(tick)
         self.requests |= {request.call.id: request.call for request in tick.node_requests}
+        self.disconnected -= {request.call.origin.routing_id for request in tick.node_requests}
+        self.disconnected |= set(tick.disconnected)
         if self.transport.more_waits:
             self.receive()
 
@@ -157,3 +160,26 @@ def test_requests_keep_their_client_when_the_connection_closes_between_them(port
     sleep(0.3)
     port.ask(port.connect(), 3)
     assert port.request(2).origin.routing_id == earlier.origin.routing_id
+
+
+@pytest.mark.parametrize("is_read_first", [True, False])
+def test_the_node_learns_of_a_disconnect_no_earlier_than_of_the_last_request(port, is_read_first):
+    """Otherwise a watch that is read after its connection closed would wait until its deadline."""
+    client = port.connect()
+    port.ask(client, 1)
+    client.send(dumps({"id": 2, "op": "ping"}))
+    if is_read_first:
+        port.request(2)
+    client.close(5000)
+    sleep(0.2)
+    port.run(0.2)
+    assert port.requests[2].origin.routing_id in port.disconnected
+
+
+def test_a_disconnect_is_reported_again_with_requests_that_waited_for_their_turn(port):
+    client = port.connect()
+    for request_id in range(900):
+        client.send(dumps({"id": request_id, "op": "ping"}))
+    client.close(5000)
+    sleep(0.3)
+    assert port.request(899).origin.routing_id in port.disconnected

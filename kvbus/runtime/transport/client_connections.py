@@ -19,6 +19,7 @@ from itertools import count
 import zmq
 
 from kvbus.core.request import ClientOrigin
+from kvbus.core.tick import Tick
 from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
 from kvbus.runtime.transport.sockets import monitor_events, open_monitor
 
@@ -48,6 +49,7 @@ class ClientConnections:
         # Their unread requests must keep the same name, which orders them after the earlier ones.
         self._closed_senders: list[_Sender] = []
         self._closed_descriptors: set[int] = set()
+        self._unreported: list[bytes] = []
         self._serial = 0
         self._serial_at_close: dict[int, int] = {}
 
@@ -70,6 +72,15 @@ class ClientConnections:
             self._closed_senders.clear()
         self._read_monitor()
         return bool(self._closed_senders)
+
+    def report_disconnects(self, tick: Tick) -> None:
+        """Add to ``tick`` the connections that have just closed, and closed ones whose node requests it carries."""
+        for request in tick.node_requests:
+            origin = request.call.origin
+            if isinstance(origin, ClientOrigin) and origin.routing_id not in self.routes:
+                self._unreported.append(origin.routing_id)
+        if self._unreported:
+            tick.disconnected, self._unreported = self._unreported, []
 
     def next_serial(self) -> int:
         """Return a handshake's serial number, which exceeds those of all earlier connections on its descriptor."""
@@ -125,7 +136,9 @@ class ClientConnections:
         self._closed_descriptors.add(descriptor)
         self._serial_at_close[descriptor] = self._serial
         for sender in self._senders_by_descriptor.pop(descriptor, ()):
-            del self.routes[self._origins[sender].routing_id]
+            name = self._origins[sender].routing_id
+            del self.routes[name]
+            self._unreported.append(name)
             self._closed_senders.append(sender)
 
 

@@ -183,6 +183,7 @@ class ZmqTransport:
             else:
                 self._metrics.bad_requests_total += 1
             self._clients.reply(call)
+        self._connections.report_disconnects(tick)
         if self._authenticator is not None and tick.node_requests:
             self._log_orders(tick.node_requests)
 

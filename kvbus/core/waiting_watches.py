@@ -1,0 +1,156 @@
+"""The watch requests that wait for a change, indexed by prefix, by client and by timeout.
+
+The cost of a write depends on the number of distinct prefix lengths, not on the number of watches. Sets of partitions
+are bit masks, which keeps a waiting watch small.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from heapq import heapify, heappop, heappush
+
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.request import Call
+from kvbus.errors import Overloaded
+
+_MAX_WATCHES = 32_768
+_MAX_WATCHES_PER_CLIENT = 8192
+_RETRY_AFTER_MS = 1000
+_SPACE_BYTES = 4
+"""An engine key starts with the keyspace's number, which the partition follows."""
+
+
+def partition_mask(partitions: Iterable[int]) -> int:
+    """Return distinct partitions as bits."""
+    return sum(1 << partition for partition in partitions)
+
+
+@dataclass(frozen=True, slots=True)
+class EngineHeads:
+    """The heads of the engine keys in some partitions of a keyspace, as a container."""
+
+    space: bytes
+    partitions: int
+
+    @classmethod
+    def of(cls, keyspace: Keyspace, partitions: Iterable[int]) -> EngineHeads:
+        """Return the heads of ``partitions`` in ``keyspace``."""
+        return cls(keyspace.engine_head(0)[:_SPACE_BYTES], partition_mask(partitions))
+
+    def __contains__(self, head: object) -> bool:
+        return isinstance(head, bytes) and head.startswith(self.space) and bool(self.partitions & _partition_bit(head))
+
+
+@dataclass(slots=True)
+class Watch:
+    """A request for the changes after change ``number``. It times out at ``until`` (monotonic seconds).
+
+    ``id`` increases in the order of arrival. ``is_led`` says whether its partitions had leaders at the last check.
+    """
+
+    id: int
+    call: Call
+    keyspace: Keyspace
+    heads: EngineHeads
+    prefix: bytes
+    number: int
+    until: float
+    is_led: bool = True
+
+
+class WaitingWatches:
+    """All waiting watches of one node. ``in_cp`` counts those in CP keyspaces."""
+
+    def __init__(self) -> None:
+        self.in_cp = 0
+        self._by_id: dict[int, Watch] = {}
+        self._by_client: dict[object, dict[int, Watch]] = {}
+        # By keyspace number and prefix, then by partition mask.
+        self._by_prefix: dict[bytes, dict[int, dict[int, Watch]]] = {}
+        self._prefix_lengths: Counter[int] = Counter()
+        # A heap of (until, id). It also holds entries of removed watches, up to half of its size.
+        self._timeouts: list[tuple[float, int]] = []
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def add(self, watch: Watch) -> None:
+        """Let a watch wait.
+
+        Raises:
+            Overloaded: Its client or the node has reached the limit.
+        """
+        client = watch.call.origin[0]
+        if len(self._by_client.get(client, ())) >= _MAX_WATCHES_PER_CLIENT:
+            raise _overloaded(f"{_MAX_WATCHES_PER_CLIENT} watches already wait on this connection")
+        if len(self._by_id) >= _MAX_WATCHES:
+            raise _overloaded(f"{_MAX_WATCHES} watches already wait at this node")
+        self._by_id[watch.id] = watch
+        self._by_client.setdefault(client, {})[watch.id] = watch
+        by_mask = self._by_prefix.setdefault(watch.heads.space + watch.prefix, {})
+        by_mask.setdefault(watch.heads.partitions, {})[watch.id] = watch
+        self._prefix_lengths[len(watch.prefix)] += 1
+        self.in_cp += watch.keyspace.mode == "cp"
+        heappush(self._timeouts, (watch.until, watch.id))
+
+    def remove(self, watch: Watch) -> None:
+        """Remove a waiting watch."""
+        client, prefix, mask = watch.call.origin[0], watch.heads.space + watch.prefix, watch.heads.partitions
+        del self._by_id[watch.id], self._by_client[client][watch.id], self._by_prefix[prefix][mask][watch.id]
+        if not self._by_client[client]:
+            del self._by_client[client]
+        if not self._by_prefix[prefix][mask]:
+            del self._by_prefix[prefix][mask]
+        if not self._by_prefix[prefix]:
+            del self._by_prefix[prefix]
+        self._prefix_lengths[len(watch.prefix)] -= 1
+        if not self._prefix_lengths[len(watch.prefix)]:
+            del self._prefix_lengths[len(watch.prefix)]
+        self.in_cp -= watch.keyspace.mode == "cp"
+        if len(self._timeouts) > 2 * len(self._by_id):
+            self._timeouts = [(each.until, each.id) for each in self._by_id.values()]
+            heapify(self._timeouts)
+
+    def remove_client(self, client: bytes) -> None:
+        """Remove all watches of one connection."""
+        for watch in list(self._by_client.get(client, {}).values()):
+            self.remove(watch)
+
+    def all(self) -> list[Watch]:
+        """Return all watches in the order of arrival."""
+        return list(self._by_id.values())
+
+    def matching(self, engine_keys: Iterable[bytes]) -> list[Watch]:
+        """Return the watches that cover at least one of the keys, in the order of arrival."""
+        changed: dict[bytes, int] = {}
+        for key in engine_keys:
+            for length in self._prefix_lengths:
+                prefix = key[:_SPACE_BYTES] + key[ENGINE_HEAD_BYTES : ENGINE_HEAD_BYTES + length]
+                if prefix in self._by_prefix:
+                    changed[prefix] = changed.get(prefix, 0) | _partition_bit(key)
+        found: dict[int, Watch] = {}
+        for prefix, partitions in changed.items():
+            for mask, watches in self._by_prefix[prefix].items():
+                if mask & partitions:
+                    found |= watches
+        return [found[watch_id] for watch_id in sorted(found)]
+
+    def next_to_time_out(self) -> Watch | None:
+        """Return the watch with the earliest timeout."""
+        timeouts = self._timeouts
+        while timeouts and timeouts[0][1] not in self._by_id:
+            heappop(timeouts)
+        return self._by_id[timeouts[0][1]] if timeouts else None
+
+
+def _partition_bit(engine_key: bytes) -> int:
+    return 1 << int.from_bytes(engine_key[_SPACE_BYTES:ENGINE_HEAD_BYTES], "big")
+
+
+def _overloaded(reason: str) -> Overloaded:
+    return Overloaded(
+        f"{reason}; cover several keys with one shorter prefix, or ask another node",
+        details={"retry_after_ms": _RETRY_AFTER_MS},
+    )
