@@ -10,7 +10,7 @@ changes. It stays in ``moves`` until the taker has everything.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, cast
 from zlib import crc32
@@ -106,12 +106,15 @@ class Document:
         chosen = sorted((nodes[: times * replicas[dc]] for dc, nodes in sites.items()), key=len)
         return [node for nodes in chosen for node in nodes] or owners
 
-    def is_decided_by(self, answers: Mapping[NodeIndex, str], after: Document | None) -> bool:
+    def is_decided_by(
+        self, answers: Mapping[NodeIndex, str], after: Document | None, unable: Collection[NodeIndex] = ()
+    ) -> bool:
         """Say whether the members that answered, each with its ``voter`` name, are enough to decide ``after``.
 
         Where too few are known by their memories all must answer, but for one that ``after`` gives up or replaces: of
         three or more, two such sets still have a member in common. The first change, before which nobody is known, may
-        do that to any minority.
+        do that to any minority. That minority may include voters that are ``unable`` to write their vote, because their
+        refusal shows that their version knows topology documents.
         """
         voters = self.voters()
         sound = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
@@ -120,6 +123,8 @@ class Document:
         silent = [node for node in voters if node not in answers]
         if after is None or 2 * len(silent) >= len(voters) or (len(silent) > 1 and self.epoch > FIRST_EPOCH):
             return not silent
+        if self.epoch == FIRST_EPOCH:
+            silent = [node for node in silent if node not in unable]
         return all(
             after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent
         )

@@ -75,6 +75,8 @@ class Membership:
         # Which document each peer is known to have.
         self._told: dict[NodeIndex, int] = {}
         self._tell_at = 0.0
+        # The epoch of the newest document that this node has sent to all members.
+        self._announced = topology.epoch
         self._asked: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[Call] = []
         self._own_wish = False
@@ -94,7 +96,7 @@ class Membership:
         tick.frames = [each for each in tick.frames if each[1][:1] not in KINDS]
         for peer, is_up in tick.links:
             self._told.pop(peer, None)
-            if is_up and self._topology.epoch > 1:
+            if is_up and self._paxos.kept.document.epoch > 1:
                 self._tell([peer], out)
         if GOSSIP_JOB in tick.jobs or tick.links:
             self._look(tick.now, out)
@@ -149,7 +151,7 @@ class Membership:
                 document = decode_document(frame[1:])
                 self._told[peer] = document.epoch
                 self._paxos.learn(document)
-                out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.kept.document.epoch).encode())
+                out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.saved.epoch).encode())
             elif frame[0] == KNOWN:
                 self._told[peer] = int(json.loads(frame[1:]))
             else:
@@ -159,10 +161,14 @@ class Membership:
             self._metrics.peer_protocol_errors_total += 1
 
     def _follow(self, tick: Tick, out: Effects) -> None:
-        """Act on the newest document from here on, and tell it before anything else is said under it."""
-        document = self._paxos.kept.document
-        if document.epoch <= self._topology.epoch:
-            return
+        """Act on the newest saved document, and announce the newest decided one before any frame that depends on it."""
+        if self._paxos.saved.epoch > self._topology.epoch:
+            self._renew(self._paxos.saved, tick, out)
+        if self._paxos.kept.document.epoch > self._announced:
+            self._announced = self._paxos.kept.document.epoch
+            self._tell_outdated(out)
+
+    def _renew(self, document: Document, tick: Tick, out: Effects) -> None:
         self._topology.renew(self._wishes.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_closed = self.is_closed and document.entries[self._me].is_leaving
@@ -170,7 +176,6 @@ class Membership:
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
             self._links.left()
-        self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
 
     def _look(self, now: float, out: Effects) -> None:
         """Wish for what this node is ready for, and tell those again who may not have heard."""
@@ -179,7 +184,11 @@ class Membership:
             return
         if now >= self._tell_at:
             self._tell_at = now + _TELL_AGAIN_SECONDS
-            self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
+            self._paxos.catch_up()
+            self._tell_outdated(out)
+        if document.epoch > self._topology.epoch:
+            # The modes still report their progress under an older document.
+            return
         self._pace.note(len(changes.wanted(document, self._me)) - len(self._copied(document)), now)
         if not self._own_wish and (wish := self._own(document, now)) is not None:
             self._own_wish = True
@@ -225,8 +234,12 @@ class Membership:
     def _fulfilled(self, outcome: Document | ClientError) -> None:
         self._own_wish, self._progress_at = False, inf
 
+    def _tell_outdated(self, out: Effects) -> None:
+        document = self._paxos.kept.document
+        self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
+
     def _tell(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
-        frame = telling(self._topology.state)
+        frame = telling(self._wishes.with_served_modes(self._paxos.kept.document))
         for node in nodes:
             self._send(out, node, frame)
 

@@ -16,6 +16,7 @@ A change that seems to be in effect already goes through the preparing phase too
 be out of date.
 
 Refused by a higher ballot, or without enough answers for a second, a proposer waits a random moment and begins again.
+A voter that cannot write to its disk does not vote, and the round continues without it.
 Source: Lamport, Paxos Made Simple (2001).
 """
 
@@ -78,11 +79,14 @@ Send = Callable[[NodeIndex, bytes], object]
 class Paxos:
     """One node's part: it votes, proposes its own ``changes``, and learns.
 
-    ``save`` writes down what is kept and returns False where it cannot; nothing is said that is not written.
+    ``save`` writes ``kept`` to disk and returns False if it cannot. A vote is sent only after it is written. A decided
+    document is learned even if it cannot be written, so that the node can still propose and announce changes.
+    ``saved`` is the newest document on disk. The rest of the node acts only on that one, since it survives a restart.
     """
 
     def __init__(self, me: NodeIndex, kept: Kept, save: Callable[[Kept], bool], rng: Random) -> None:
         self.kept = kept
+        self.saved = kept.document
         self.changes: list[Change] = []
         self._me = me
         self._save = save
@@ -92,6 +96,8 @@ class Paxos:
         self._found: tuple[Ballot, Document | None] = (NO_BALLOT, None)
         self._proposed: Document | None = None
         self._answers: dict[NodeIndex, str] = {}
+        # The voters that could not write their vote in the current phase.
+        self._unable: list[NodeIndex] = []
         self._again_at = 0.0
         self._refusals = 0
         # The change for which the current round began, and the change whose result voters may have accepted.
@@ -113,14 +119,17 @@ class Paxos:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise PeerProtocolError(f"no message about the topology: {error!r}") from error
 
-    def learn(self, document: Document) -> bool:
-        """Take over a newer document that was decided; say whether it is one and could be written down."""
-        if document.epoch <= self.kept.document.epoch:
-            return False
-        if not self._keep(Kept(document=document, voter=self.kept.voter)):
-            return False
-        self._phase, self._again_at, self._refusals = _IDLE, 0.0, 0
-        return True
+    def learn(self, document: Document) -> None:
+        """Adopt a decided document if it is newer, and try to write it to disk."""
+        if document.epoch > self.kept.document.epoch:
+            self.kept = Kept(document=document, voter=self.kept.voter)
+            self._phase, self._again_at, self._refusals = _IDLE, 0.0, 0
+            self.catch_up()
+
+    def catch_up(self) -> None:
+        """Write the newest document to disk if an earlier attempt failed."""
+        if self.saved is not self.kept.document:
+            self._keep(self.kept)
 
     def proceed(self, now: float, send: Send) -> float:
         """Begin what is due; return when to come again at the latest."""
@@ -169,19 +178,26 @@ class Paxos:
         self._say(kind, sender, fields, send)
 
     def _take_answer(self, sender: NodeIndex, fields: Mapping[str, object], now: float, send: Send) -> None:
-        if not fields["given"]:
+        promised = _ballot(fields["promised"])
+        if fields["given"]:
+            self._answers[sender] = str(fields["voter"])
+        elif promised > self._ballot:
             # The next ballot is to be above the one that stood in the way.
-            self._ballot = max(self._ballot, (_ballot(fields["promised"])[0], self._me))
+            self._ballot = max(self._ballot, (promised[0], self._me))
             self._phase, self._refusals = _IDLE, min(self._refusals + 1, _LONGEST_PAUSE)
             self._again_at = now + self._rng.uniform(0.1, 1) * _PAUSE_SECONDS * 2**self._refusals
             return
-        self._answers[sender] = str(fields["voter"])
+        elif self._phase == PROMISE and promised == self._ballot:
+            # The voter received the PREPARE twice.
+            return
+        else:
+            self._unable.append(sender)
         if "document" in fields:
             found = _ballot(fields["accepted"]), _document(fields["document"])
             self._found = max(self._found, found, key=lambda each: each[0])
         if self._phase == PROMISE:
             self._proposed = self._found[1] or self._with_voters(self._wanted())
-        if not self.kept.document.is_decided_by(self._answers, self._proposed):
+        if not self.kept.document.is_decided_by(self._answers, self._proposed, self._unable):
             return
         if self._phase == ACCEPTED and self._proposed is not None:
             self.learn(self._proposed)
@@ -215,7 +231,7 @@ class Paxos:
 
     def _needs_confirmation(self, change: Change) -> bool:
         """Say whether a client's change may seem to be in effect only because this node missed a newer document."""
-        # The first change needs every member's vote, so a member that has not voted has missed nothing.
+        # The first change needs the vote of every member that can write, so one that has not voted has missed nothing.
         is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
         return change.deadline < inf and change is not self._proposed_for and not is_unchanged
 
@@ -232,7 +248,9 @@ class Paxos:
 
     def _why_not(self, change: Change) -> ClientError:
         document = self.kept.document
-        silent = [document.entries[node].member.name for node in document.voters() if node not in self._answers]
+        absent = [node for node in document.voters() if node not in self._answers]
+        silent = [document.entries[node].member.name for node in absent if node not in self._unable]
+        unable = [document.entries[node].member.name for node in absent if node in self._unable]
         needed, fix = "a majority", ""
         if document.epoch == 1:
             needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
@@ -240,14 +258,17 @@ class Paxos:
                 fix = " (too many to give up: start or upgrade them, with empty data directories if theirs are lost)"
             elif len(silent) > 1:
                 fix = f" (start or upgrade them, or give them up together: kvbus leave {','.join(silent)} --lost)"
-        told = f"a change of the members needs {needed}, and {', '.join(silent) or 'nobody'} did not answer{fix}"
+        causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not unable else []
+        if unable:
+            causes.append(f"{', '.join(unable)} could not write topology.json (free disk space there)")
+        told = f"a change of the members needs {needed}, and {' and '.join(causes)}"
         if change is self._proposed_for:
             return RequestTimeout(f"{told}; it may still take place", details={"cause": "no majority"})
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
         return NoQuorum(f"{told}; nothing was changed", details=details)
 
     def _ask(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
-        self._phase, self._answers = PROMISE if kind == PREPARE else ACCEPTED, {}
+        self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
         for node in self.kept.document.voters():
             if kind == PREPARE and node != self._me:
                 # It votes on what follows the document that it has.
@@ -264,7 +285,7 @@ class Paxos:
     def _keep(self, kept: Kept) -> bool:
         if not self._save(kept):
             return False
-        self.kept = kept
+        self.kept, self.saved = kept, kept.document
         return True
 
 
