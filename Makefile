@@ -23,7 +23,9 @@ wait $$unit || code=$$?; cat "$$place/unit"; exit $$code
 endef
 AP_SEEDS ?= 1-60
 CP_SEEDS ?= 1-40
+SWARM_SEEDS ?= 1-60
 SEED_SECONDS ?= 4
+MINUTES ?= 10
 PYTHON ?= python3
 # Ends well for a Python that can make environments and that the dependencies have wheels for.
 fits = 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
@@ -32,7 +34,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test check slow locked long campaign determinism mutants lint kubernetes bench bench-storage lock ahead wheel-test dashboards clean
+.PHONY: help demo test check slow locked long campaign soak determinism mutants lint kubernetes bench bench-storage lock ahead wheel-test dashboards clean
 
 help:
 	@echo "make demo        three nodes on this machine, real data, a node's death and return"
@@ -40,7 +42,8 @@ help:
 	@echo "make check       format, lint, types, layers, then make test"
 	@echo "make slow        slower tests, and those that need a quiet machine; CI runs them too"
 	@echo "make long        the longest: hundreds of kills and power cuts, memory with far more data"
-	@echo "make campaign    a hundred simulated clusters full of faults, judged"
+	@echo "make campaign    simulate clusters under faults, with fixed seeds"
+	@echo "make soak        simulate clusters under faults, with fresh swarm seeds, for MINUTES=10"
 	@echo "make determinism two hundred seeds, twice, under two hash seeds: equal to the byte"
 	@echo "make mutants     plant bugs and see which simulated run catches each"
 	@echo "make kubernetes  install what the tests of the Kubernetes manifests need; CI has it"
@@ -76,6 +79,13 @@ long: $(STAMP)
 campaign: $(STAMP)
 	@$(BIN)/kvbus torture --mode ap --seeds $(AP_SEEDS) --seconds $(SEED_SECONDS)
 	@$(BIN)/kvbus torture --mode cp --seeds $(CP_SEEDS) --seconds $(SEED_SECONDS)
+	@$(BIN)/kvbus torture --theme swarm --seeds $(SWARM_SEEDS)
+
+# The command prints how to repeat and shorten each failing seed.
+soak: $(RUNS)
+	@first=$$($(BIN)/python -c 'import secrets; print(1_000_000 + secrets.randbelow(900_000_000))'); \
+	echo "Running swarm seeds from $$first on for $(MINUTES) minutes."; \
+	$(BIN)/kvbus torture --theme swarm --seeds $$first-$$((first + 999999)) --minutes $(MINUTES)
 
 determinism: $(STAMP)
 	@$(PYTEST) -s -m long tests/sim/test_determinism.py

@@ -27,13 +27,17 @@ _MOST_SECONDS = 100_000.0
 
 
 def torture(
-    mode: Annotated[str, typer.Option(help="Which mode to torture.")] = "ap",
+    mode: Annotated[str | None, typer.Option(help="The mode to test. The default is ap.", show_default=False)] = None,
     seeds: Annotated[
         str | None, typer.Option(help="1-300, or 4,17,23; 1-20 if not given.", metavar="SEEDS", show_default=False)
     ] = None,
-    nodes: Annotated[int, typer.Option(min=1, max=100, help="Nodes in each world.")] = 5,
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=100, help="Nodes in each cluster. The default is 5.", show_default=False)
+    ] = None,
     seconds: Annotated[float, typer.Option(min=1.0, help="Virtual seconds of workload a seed.")] = 20.0,
-    theme: Annotated[str | None, typer.Option(help="One kind of trouble for all seeds.")] = None,
+    theme: Annotated[
+        str | None, typer.Option(help="Use one theme of faults for all seeds. swarm mixes everything.")
+    ] = None,
     minutes: Annotated[float | None, typer.Option(min=0.0, help="Begin no new seed after this time.")] = None,
     resume: Annotated[Path | None, typer.Option(help="Keep outcomes here; go on where it was stopped.")] = None,
     jobs: Annotated[int | None, typer.Option(min=1, help="Processes; all cores if not given.")] = None,
@@ -53,10 +57,14 @@ def torture(
         from kvbus.plugins import mode_plugin
         from kvbus.torture.campaign import Campaign, parse_seeds
         from kvbus.torture.nemesis import ONLY_CP, THEMES
+        from kvbus.torture.plan import SWARM
 
+        if theme == SWARM and (mode is not None or nodes is not None):
+            raise ConfigError("each swarm seed draws its own modes and cluster size; leave out --mode and --nodes")
+        mode, nodes = "ap" if mode is None else mode, nodes or 5
         mode_plugin(mode)
-        if theme is not None and theme not in THEMES:
-            raise ConfigError(f"no theme {theme!r}; there are {', '.join(THEMES)}")
+        if theme not in (None, *THEMES, SWARM):
+            raise ConfigError(f"no theme {theme!r}; there are {', '.join([*THEMES, SWARM])}")
         if theme in ONLY_CP and mode != "cp":
             raise ConfigError(
                 f"theme {theme!r} is one for --mode cp: where one copy is enough, a lost disk loses writes"
@@ -159,7 +167,8 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
     failing = [row for row in rows if row["failed"]]
     for row in failing[:_SHOWN_SEEDS]:
         broke = ", ".join(cast("list[str]", row["failed"]))
-        again = f"kvbus torture --mode {campaign.mode} --seeds {row['seed']}{_as_asked(campaign)} --shrink --save DIR"
+        mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
+        again = f"kvbus torture{mode} --seeds {row['seed']}{_as_asked(campaign)} --shrink --save DIR"
         say(f"seed {row['seed']} ({row['theme']}) broke {broke}; shorten it: {again}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json has all")

@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from random import Random
 
-from kvbus.assembly import Assembly, assemble
+from kvbus.assembly import Assembly, assemble, has_keys
 from kvbus.config import NodeConfig
 from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
@@ -89,6 +89,8 @@ class Process:
         self._life: object | None = None
         self.is_paused = False
         self.ended_at = 0.0
+        # Added to the wall clock from which a new or restored data directory derives its incarnation.
+        self.waited_ms = 0
 
     @property
     def is_up(self) -> bool:
@@ -101,13 +103,23 @@ class Process:
         Raises:
             ConfigError, CorruptionError: as a real node, which then ends at once.
         """
+        try:
+            self._start()
+        except Exception:
+            if self._life is not None:
+                self._life = None
+                self._worker.close()
+                self.disk = self.disk.kill()
+            raise
+
+    def _start(self) -> None:
         config, disk = self.config, self.disk
         self.metrics = Metrics()
         self.directory = DataDirectory(
             disk,
             config,
             self._tell,
-            wall_ms=self.clock.wall_ms(),
+            wall_ms=self.clock.wall_ms() + self.waited_ms,
             mint=lambda: f"{self._rng.getrandbits(128):032x}",
             join=self._join,
         )
@@ -119,6 +131,11 @@ class Process:
         )
         self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
         directory = self.directory
+        spaces = directory.config.keyspaces
+        directory.keep_modes(
+            {name: keyspace.mode for name, keyspace in spaces.items()},
+            lambda name: has_keys(self.engine, spaces[name], directory.config.partitions),
+        )
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self.engine, self.metrics,
             kept=directory.kept, save=directory.save_topology, find_mode=self._find_mode,

@@ -35,6 +35,7 @@ from kvbus.sites import Sites, emptiest
 
 _SETTLE_SECONDS = 5.0
 _ORDER_PAUSE_SECONDS = 1.0
+_DIRECTORY_WAIT_MS = 8_000_000
 _FIRST_CLIENT = 1000
 """Clients' ends in the network are numbered from here, nodes' from 0 as their short ids."""
 
@@ -80,8 +81,9 @@ class World:
         self._clients: dict[int, ClientShell | PlainClient] = {}
         self.processes: dict[str, Process] = {}
         self._process_of: dict[int, Process] = {}
-        self._greetings = Greetings(self._process_of, self._tell)
+        self._greetings = Greetings(self._process_of, self.tell)
         self._find_mode = find_mode
+        self._waited_ms = 0
         self._orderers: dict[str, PlainClient] = {}
         # Changes of the members that are asked for and neither decided nor refused.
         self.open_orders = 0
@@ -119,14 +121,35 @@ class World:
         if process.is_up:
             raise ConfigError(f"{name} is up; kill or stop it before you start it")
         process.start()
-        self._tell(name, "started")
+        self.tell(name, "started")
         self.network.appear(process.index)
 
-    def join(self, name: str, then: Callable[[], object] = lambda: None) -> None:
-        """Have a new node ask to be taken in, and start it; one that has left may come back, on an empty disk."""
+    def skip_directory_wait(self) -> None:
+        """Let nodes start from an empty or restored data directory without the wait that their peers would demand.
+
+        Such a node derives its incarnation from the wall clock, which has to pass every incarnation used before.
+        """
+        self._waited_ms += _DIRECTORY_WAIT_MS
+        for process in self.processes.values():
+            process.waited_ms = self._waited_ms
+
+    def join(
+        self,
+        name: str,
+        then: Callable[[], object] = lambda: None,
+        *,
+        via: str = "",
+        refused: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Start a node on an empty disk once the cluster has admitted it. It may replace a current or former member.
+
+        ``via`` and ``refused`` are passed to :meth:`change_members`.
+        """
         voter = f"{self.rng.getrandbits(128):032x}"
         fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
-        if isinstance(self._config.replicas, Mapping):
+        if name in self.members():
+            fields["dc"] = self.dcs()[name]
+        elif isinstance(self._config.replicas, Mapping):
             staying = (entry.member for entry in self.topology.state.entries if not (entry.is_leaving or entry.is_gone))
             fields["dc"] = emptiest((each.dc for each in staying if not each.witness), self._config.replicas)
 
@@ -150,12 +173,26 @@ class World:
                     client.move_to(process.index)
             then()
 
-        self.change_members("admin.join", fields, start)
+        self.change_members("admin.join", fields, start, via=via, refused=refused)
 
     def change_members(
-        self, op: str, fields: Mapping[str, object], then: Callable[[Mapping[str, object]], object] = lambda reply: None
+        self,
+        op: str,
+        fields: Mapping[str, object],
+        then: Callable[[Mapping[str, object]], object] = lambda reply: None,
+        *,
+        via: str = "",
+        refused: Callable[[], object] = lambda: None,
     ) -> None:
-        """Have a member order a change; if it cannot, another one does later. Who is refused for good gives up."""
+        """Send an admin command, and repeat it through random members until it is applied or refused.
+
+        Args:
+            op: The operation, such as ``admin.leave``.
+            fields: The fields of the request.
+            then: Called with the reply if the command is applied.
+            via: The member that receives the first attempt. By default it is chosen at random.
+            refused: Called if the cluster refuses the command with ``bad_request``.
+        """
 
         def answered(reply: Mapping[str, object] | None) -> None:
             if reply is None or not (reply["ok"] or cast("dict[str, object]", reply["error"])["code"] == "bad_request"):
@@ -164,14 +201,17 @@ class World:
             self.open_orders -= 1
             if reply["ok"]:
                 then(reply)
+            else:
+                refused()
 
-        def order() -> None:
-            near = self.rng.choice(self.members())
+        def order(near: str = "") -> None:
+            members = [name for name in self.members() if name in self.processes]
+            near = near if near in members else self.rng.choice(members)
             client = self._orderers.get(near) or self._orderers.setdefault(near, self.open_plain_client(near))
             client.ask({"op": op, "deadline_ms": 5000, **fields}, answered, patience=6.0)
 
         self.open_orders += 1
-        order()
+        order(via)
 
     def members(self) -> list[str]:
         """Return who is a member by the newest topology."""
@@ -197,25 +237,25 @@ class World:
 
     def kill(self, name: str) -> None:
         """End a node as SIGKILL does."""
-        self._tell(name, "killed")
+        self.tell(name, "killed")
         self.processes[name].kill()
 
     def lose_power(self, name: str) -> None:
         """End a node as a power cut does: what it had not synced may be gone."""
-        self._tell(name, "lost power")
+        self.tell(name, "lost power")
         self.processes[name].lose_power()
 
     def stop(self, name: str) -> None:
         """Begin a node's clean stop; a paused one must go on for that, as with SIGTERM and SIGCONT."""
         self.resume(name)
-        self._tell(name, "stopping")
+        self.tell(name, "stopping")
         self.processes[name].stop()
 
     def pause(self, name: str) -> None:
         """Stop a node where it stands, as SIGSTOP does."""
         process = self.processes[name]
         if process.is_up and not process.is_paused:
-            self._tell(name, "paused")
+            self.tell(name, "paused")
             process.pause()
             self.network.pause(process.index)
 
@@ -223,7 +263,7 @@ class World:
         """Let a paused node go on."""
         process = self.processes[name]
         if process.is_paused:
-            self._tell(name, "resumed")
+            self.tell(name, "resumed")
             self.network.resume(process.index)
             process.resume()
 
@@ -237,17 +277,17 @@ class World:
 
     def cut(self, ways: Sequence[Way]) -> None:
         """Cut ways, by the names of sender and receiver."""
-        self._tell("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
+        self.tell("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
         self.network.cut(self._ends(ways))
 
     def rule(self, ways: Sequence[Way], rule: BadLine) -> None:
         """Treat the messages along ``ways``, by name, as ``rule`` says."""
-        self._tell("network", f"{rule} on {ways}")
+        self.tell("network", f"{rule} on {ways}")
         self.network.rule(self._ends(ways), rule)
 
     def heal(self) -> None:
         """End all cuts and rules."""
-        self._tell("network", "healed")
+        self.tell("network", "healed")
         self.network.heal()
 
     def is_linked(self) -> bool:
@@ -310,7 +350,7 @@ class World:
 
     def _digests_at(self, process: Process, keyspace: str) -> dict[int, str]:
         try:
-            return copy_digests(process.engine, self.topology, process.index, process.config.keyspaces[keyspace])
+            return copy_digests(process.engine, self.topology, process.index, process.node.keyspaces[keyspace])
         except CorruptionError as error:
             return {-1: str(error)}
 
@@ -336,6 +376,7 @@ class World:
             on_end=lambda goodbye: self.network.vanish(me, says_goodbye=goodbye),
             on_renewed=lambda: self._renewed(process), join=join,
         )  # fmt: skip
+        process.waited_ms = self._waited_ms
         return process
 
     def _renewed(self, process: Process) -> None:
@@ -383,7 +424,8 @@ class World:
     def _pass_time(self, until: Callable[[], bool]) -> None:
         self.timeline.run(inf, until)
 
-    def _tell(self, name: str, event: str) -> None:
+    def tell(self, name: str, event: str) -> None:
+        """Add an event to the trace."""
         self.trace.tell(self.timeline.now, name, event, {})
 
 

@@ -19,8 +19,9 @@ from typing import cast
 from kvbus.child_process import serve_parent
 from kvbus.errors import ConfigError
 from kvbus.torture.nemesis import draw_plan
-from kvbus.torture.plan import Plan
+from kvbus.torture.plan import SWARM, Plan
 from kvbus.torture.run import Result, run_plan
+from kvbus.torture.swarm.draw import draw_swarm_plan
 
 _YOUNG_OBJECTS = 50_000
 _MOST_SEEDS = 1_000_000
@@ -42,13 +43,21 @@ class Campaign:
     seconds: float = 20.0
     theme: str | None = None
 
+    @property
+    def is_swarm(self) -> bool:
+        """Whether each seed draws its own modes and cluster size, so that ``mode`` and ``nodes`` do not apply."""
+        return self.theme == SWARM
+
     def plan(self, seed: int) -> Plan:
         """Return the plan of one seed."""
+        if self.is_swarm:
+            return draw_swarm_plan(seed, self.seconds)
         return draw_plan(seed, mode=self.mode, nodes=self.nodes, seconds=self.seconds, theme=self.theme)
 
     def settings(self) -> dict[str, object]:
         """Return what a saved outcome must agree with to count for this campaign."""
-        return {"mode": self.mode, "nodes": self.nodes, "seconds": self.seconds, "theme": self.theme}
+        mode, nodes = (None, None) if self.is_swarm else (self.mode, self.nodes)
+        return {"mode": mode, "nodes": nodes, "seconds": self.seconds, "theme": self.theme}
 
 
 def run_campaign(

@@ -51,7 +51,7 @@ class Nemesis:
                 continue
             for name in names:
                 yield Fault(begin, rng.choice(["kill", "lose_power"]), {"node": name})
-                yield Fault(_rounded(end + rng.uniform(0.0, 0.5)), "start", {"node": name})
+                yield Fault(rounded(end + rng.uniform(0.0, 0.5)), "start", {"node": name})
 
     def bad_lines(self) -> Iterator[Fault]:
         """Lose, delay, double and reorder messages, up to 30 per cent of them, or hold all of a way."""
@@ -63,9 +63,9 @@ class Nemesis:
                 yield Fault(end, "heal")
                 continue
             yield Fault(begin, "rule", {
-                "ways": ways, "loss": _rounded(rng.uniform(0, 0.3)), "duplicate": _rounded(rng.uniform(0, 0.3)),
-                "overtake": _rounded(rng.uniform(0, 0.3)), "delay": _rounded(rng.choice([0.0, 0.02, 0.2])),
-                "jitter": _rounded(rng.choice([0.0, 0.01, 0.3])),
+                "ways": ways, "loss": rounded(rng.uniform(0, 0.3)), "duplicate": rounded(rng.uniform(0, 0.3)),
+                "overtake": rounded(rng.uniform(0, 0.3)), "delay": rounded(rng.choice([0.0, 0.02, 0.2])),
+                "jitter": rounded(rng.choice([0.0, 0.01, 0.3])),
             })  # fmt: skip
             yield Fault(end, "heal")
 
@@ -76,8 +76,8 @@ class Nemesis:
                 yield self._crash(begin, name)
                 yield Fault(end, "start", {"node": name})
                 if self._rng.random() < 0.3:
-                    yield Fault(_rounded(end + 0.1), "lose_power", {"node": name})
-                    yield Fault(_rounded(end + 0.2), "start", {"node": name})
+                    yield Fault(rounded(end + 0.1), "lose_power", {"node": name})
+                    yield Fault(rounded(end + 0.2), "start", {"node": name})
 
     def _crash(self, at: float, name: str) -> Fault:
         kind = self._rng.choice(["kill", "lose_power", "stop", "fall_in_commit", "fall_in_commit"])
@@ -97,7 +97,7 @@ class Nemesis:
         rng = self._rng
         for begin, end in self._spells(0.5, 4.0):
             name = rng.choice(self._names)
-            yield Fault(begin, "run_clock", {"node": name, "rate": _rounded(rng.choice([0.5, 0.9, 1.1, 2.0]))})
+            yield Fault(begin, "run_clock", {"node": name, "rate": rounded(rng.choice([0.5, 0.9, 1.1, 2.0]))})
             yield Fault(begin, "jump_clock", {"node": name, "by_ms": rng.randint(-600_000, 600_000)})
             yield Fault(end, "run_clock", {"node": name, "rate": 1.0})
 
@@ -112,20 +112,20 @@ class Nemesis:
             name = rng.choice(self._names)
             kind = rng.choice(["fill_disk", "break_disk", "slow_disk"])
             if kind == "slow_disk":
-                yield Fault(begin, kind, {"node": name, "seconds": _rounded(rng.choice([0.005, 0.05, 0.4]))})
+                yield Fault(begin, kind, {"node": name, "seconds": rounded(rng.choice([0.005, 0.05, 0.4]))})
                 yield Fault(end, kind, {"node": name, "seconds": 0.0})
                 if rng.random() < 0.5:
-                    middle = _rounded((begin + end) / 2)
-                    yield Fault(_rounded(rng.uniform(begin, middle)), "kill", {"node": name})
+                    middle = rounded((begin + end) / 2)
+                    yield Fault(rounded(rng.uniform(begin, middle)), "kill", {"node": name})
                     yield Fault(middle, "start", {"node": name})
                     yield Fault(end, "lose_power", {"node": name})
-                    yield Fault(_rounded(end + 0.1), "start", {"node": name})
+                    yield Fault(rounded(end + 0.1), "start", {"node": name})
                 continue
             yield Fault(begin, kind, {"node": name})
             yield Fault(end, "empty_disk", {"node": name})
             if kind == "fill_disk" and (ending := rng.choice(["kill", "stop", None])) is not None:
                 yield Fault(end, ending, {"node": name})
-            yield Fault(_rounded(end + 0.1), "start", {"node": name})
+            yield Fault(rounded(end + 0.1), "start", {"node": name})
 
     def lost_disks(self) -> Iterator[Fault]:
         """Start nodes anew on an empty disk or an old copy, some of them cut off, each once the last one is ready.
@@ -134,12 +134,12 @@ class Nemesis:
         """
         rng = self._rng
         for name in self._names:
-            yield Fault(_rounded(rng.uniform(0, 0.5) * self._end), "copy_disk", {"node": name})
+            yield Fault(rounded(rng.uniform(0, 0.5) * self._end), "copy_disk", {"node": name})
         for begin, end in self._spells(0.1, 1.5):
             name = rng.choice(self._names)
             yield Fault(begin, rng.choice(["replace_disk", "replace_disk", "restore_disk"]), {"node": name})
             yield Fault(end, "start", {"node": name})
-            later = _rounded(min(end + rng.uniform(0.5, 3.0), self._end))
+            later = rounded(min(end + rng.uniform(0.5, 3.0), self._end))
             if rng.random() < 0.3:
                 yield Fault(end, "slow_disk", {"node": name, "seconds": rng.choice([0.05, 0.4])})
                 yield Fault(later, "slow_disk", {"node": name, "seconds": 0.0})
@@ -168,10 +168,10 @@ class Nemesis:
                 for at in self._instants(begin, end, rng.randint(1, 3)):
                     yield Fault(at, rng.choice(["flush", "compact"]), {"node": name})
                     if rng.random() < 0.3:
-                        yield Fault(_rounded(at + rng.uniform(0, 0.4)), "kill_worker", {"node": name})
+                        yield Fault(rounded(at + rng.uniform(0, 0.4)), "kill_worker", {"node": name})
                 if rng.random() < 0.4:
                     yield Fault(end, rng.choice(["kill", "lose_power"]), {"node": name})
-                    yield Fault(_rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
+                    yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def blackouts(self) -> Iterator[Fault]:
         """Slow some disks down and cut everybody's power at once: no promise may rest on a survivor's memory."""
@@ -180,7 +180,7 @@ class Nemesis:
             for name in self._names:
                 yield Fault(begin, "slow_disk", {"node": name, "seconds": rng.choice([0.0, 0.05])})
                 yield Fault(end, "lose_power", {"node": name})
-                yield Fault(_rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
+                yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def swizzle(self) -> Iterator[Fault]:
         """Stop the nodes of a random group one by one, and start them in another order."""
@@ -199,11 +199,11 @@ class Nemesis:
             end = at + self._rng.uniform(shortest, longest)
             if end > self._end:
                 return
-            yield _rounded(at), _rounded(end)
+            yield rounded(at), rounded(end)
             at = end + self._rng.uniform(0.2, 3.0)
 
     def _instants(self, begin: float, end: float, count: int) -> list[float]:
-        return sorted(_rounded(self._rng.uniform(begin, end)) for _ in range(count))
+        return sorted(rounded(self._rng.uniform(begin, end)) for _ in range(count))
 
 
 def _lone(rng: Random, names: list[str]) -> str:
@@ -289,5 +289,6 @@ def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 2
     )  # fmt: skip
 
 
-def _rounded(number: float) -> float:
+def rounded(number: float) -> float:
+    """Round a time or a probability to three decimals, so that saved plans are easy to read."""
     return round(number, 3)

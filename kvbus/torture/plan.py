@@ -7,11 +7,20 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, cast
 
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.partition_spec import directed_ways, parted_ways
 from kvbus.errors import ConfigError
 from kvbus.sites import WITNESS, Sites
 
 PLAN_FORMAT = 1
+SWARM = "swarm"
+"""The theme whose seeds draw their own cluster, workloads and faults."""
+BOTH_MODES = "both"
+"""The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
+WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches")
+"""The workloads that a swarm plan may run in addition to puts and gets."""
+_SWARM_FIELDS = ("spare_nodes", "layout", "workloads")
+_SWARM_FAULTS = ("force_remove", "add_keyspace", "set_keyspace", "corrupt_table", "lose_log_tail")
 _MAY_BE_NEGATIVE = ("seed", "by_ms")
 _MOST = 1_000_000_000
 _LEAST_IN_SITES = 3
@@ -41,9 +50,14 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "flush": {"node": str},
     "compact": {"node": str},
     "kill_worker": {"node": str},
-    "weigh": {"node": str, "weight": float},
-    "leave": {"node": str},
-    "join": {"node": str},
+    "weigh": {"node": str, "weight": float, "via": str},
+    "leave": {"node": str, "via": str},
+    "join": {"node": str, "via": str},
+    "force_remove": {"node": str, "via": str},
+    "add_keyspace": {"keyspace": str, "mode": str, "via": str},
+    "set_keyspace": {"keyspace": str, "r": str, "w": str, "via": str},
+    "corrupt_table": {"node": str, "position": float},
+    "lose_log_tail": {"node": str, "bytes": int},
 }
 """The faults there are, and what each is told besides its time. Source: docs/TORTURE.md, "Plans"."""
 
@@ -68,6 +82,9 @@ class Plan:
     ``keys`` are shared by all clients. ``theme`` names what kind of schedule ``faults`` came from. ``raft_groups`` is
     how many groups the partitions share in mode ``cp``. With ``sites`` the nodes lie in two data centres, and in mode
     ``cp`` the last one is a witness in a third.
+
+    A swarm plan has three more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
     """
 
     seed: int
@@ -82,6 +99,17 @@ class Plan:
     theme: str = "calm"
     sites: bool = False
     faults: tuple[Fault, ...] = ()
+    spare_nodes: int = 0
+    layout: str = ""
+    workloads: tuple[str, ...] = ()
+
+    def names(self) -> list[str]:
+        """Return the names of the founding members, followed by those of the spare nodes."""
+        return [f"n{number + 1}" for number in range(self.nodes + self.spare_nodes)]
+
+    def keyspaces(self) -> dict[str, str]:
+        """Return the mode of each keyspace that the cluster starts with."""
+        return {DEFAULT_KEYSPACE: "ap", "ledger": "cp"} if self.mode == BOTH_MODES else {DEFAULT_KEYSPACE: self.mode}
 
     @property
     def doubles(self) -> bool:
@@ -90,11 +118,15 @@ class Plan:
 
     def laid_out(self) -> Sites | None:
         """Return which node lies where; None where all are in one place."""
+        if self.layout:
+            return Sites.read(self.layout)
         return two_sites(self.nodes, self.mode) if self.sites else None
 
     def to_json(self) -> str:
         """Return the plan as a JSON document."""
-        plain = asdict(self) | {"faults": [fault.as_map() for fault in self.faults]}
+        omitted = ("faults",) if self.theme == SWARM else ("faults", *_SWARM_FIELDS)
+        plain = {name: value for name, value in asdict(self).items() if name not in omitted}
+        plain["faults"] = [fault.as_map() for fault in self.faults]
         return json.dumps({"kvbus_plan": PLAN_FORMAT, **plain}, indent=1)
 
 
@@ -125,7 +157,10 @@ def read_plan(text: str) -> Plan:
             continue
         if name not in known:
             raise ConfigError(f"a plan has no {name!r}; it has {', '.join(known)}")
-        values[name] = _faults(value) if name == "faults" else _checked(name, value, type(_default(name)))
+        if name in ("faults", "workloads"):
+            values[name] = _faults(value) if name == "faults" else _workloads(value)
+        else:
+            values[name] = _checked(name, value, type(_default(name)))
     if "seed" not in values:
         raise ConfigError('a plan names its "seed"')
     plan = replace(_DEFAULTS, **cast("dict[str, Any]", values))
@@ -139,7 +174,10 @@ def _check_together(plan: Plan) -> None:
     Raises:
         ConfigError: one is not; the message names the fault.
     """
-    if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= plan.nodes and plan.keys and plan.rate and plan.seconds):
+    _check_swarm(plan)
+    # A swarm cluster may grow into its replication factor.
+    most = 100 if plan.theme == SWARM else plan.nodes
+    if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= most and plan.keys and plan.rate and plan.seconds):
         raise ConfigError("a plan has 1 to 100 nodes, 1 to nodes replicas, and keys, a rate and seconds above 0")
     if plan.partitions not in _PARTITIONS:
         raise ConfigError(f"partitions is {plan.partitions}; it should be a power of two up to {_PARTITIONS[-1]}")
@@ -147,7 +185,7 @@ def _check_together(plan: Plan) -> None:
         raise ConfigError(f"raft_groups is {plan.raft_groups}; it should be a power of two up to partitions")
     if plan.sites and plan.nodes < _LEAST_IN_SITES:
         raise ConfigError(f"a plan with sites has at least {_LEAST_IN_SITES} nodes")
-    names = [f"n{number + 1}" for number in range(plan.nodes)]
+    names = plan.names()
     for number, fault in enumerate(plan.faults):
         place, told = f"faults[{number}] ({fault.kind})", fault.told
         if fault.at > plan.seconds:
@@ -159,13 +197,42 @@ def _check_together(plan: Plan) -> None:
                 directed_ways(str(told["ways"]), names)
         except ConfigError as error:
             raise ConfigError(f"{place}: {error}") from None
-        if told.get("node", names[0]) not in names:
-            raise ConfigError(f"{place}: no node {told['node']!r}; there are: {', '.join(names)}")
+        for name in ("node", "via"):
+            if told.get(name, names[0]) not in names:
+                raise ConfigError(f"{place}: no node {told[name]!r}; there are: {', '.join(names)}")
+        if not 0.0 <= cast("float", told.get("position", 0.0)) <= 1.0:
+            raise ConfigError(f"{place}: position is a fraction from 0 to 1")
         for name in ("loss", "duplicate", "overtake"):
             if not 0.0 <= cast("float", told.get(name, 0.0)) <= 1.0:
                 raise ConfigError(f"{place}: {name} is a chance from 0 to 1")
         if not 0.01 <= cast("float", told.get("rate", 1.0)) <= 100.0:
             raise ConfigError(f"{place}: a clock's rate is from 0.01 to 100")
+
+
+def _check_swarm(plan: Plan) -> None:
+    """Check the parts of a plan that only the swarm theme supports.
+
+    Raises:
+        ConfigError: Another theme uses one of them, or one of them is invalid.
+    """
+    if plan.theme != SWARM:
+        used = [name for name in _SWARM_FIELDS if getattr(plan, name)]
+        used += [fault.kind for fault in plan.faults if fault.kind in _SWARM_FAULTS]
+        used += ["via" for fault in plan.faults if "via" in fault.told]
+        if used:
+            raise ConfigError(f'{used[0]} needs "theme": "{SWARM}"')
+    elif plan.mode not in ("ap", "cp", BOTH_MODES):
+        raise ConfigError(f"the mode of a swarm plan is ap, cp or {BOTH_MODES}, not {plan.mode!r}")
+    elif plan.spare_nodes > 100:
+        raise ConfigError("a plan has at most 100 spare_nodes")
+    elif plan.layout and len(Sites.read(plan.layout).dcs) != plan.nodes:
+        raise ConfigError(f"the layout {plan.layout!r} does not have {plan.nodes} nodes; correct layout or nodes")
+
+
+def _workloads(found: object) -> tuple[str, ...]:
+    if not isinstance(found, list) or any(name not in WORKLOADS for name in cast("list[object]", found)):
+        raise ConfigError(f'"workloads" is an array with any of {", ".join(WORKLOADS)}')
+    return tuple(cast("list[str]", found))
 
 
 def _default(name: str) -> object:
@@ -194,7 +261,7 @@ def _fault(number: int, entry: object) -> Fault:
     for name, kind_of in wanted.items():
         if name in told:
             told[name] = _checked(f"{place}.{name}", told[name], kind_of)
-        elif kind != "rule" or name == "ways":
+        elif name != "via" and (kind != "rule" or name == "ways"):
             raise ConfigError(f"{place}: {kind} must be told {name!r}")
     return Fault(cast("float", at), str(kind), told)
 

@@ -57,6 +57,10 @@ class RegisterScene:
         self._digests: dict[str, dict[int, str]] = {}
         self._watcher: Watcher | None = None
 
+    def history(self) -> History:
+        """Return the recorded operations."""
+        return self.recorder.history()
+
     def play(self) -> None:
         """Let everything happen, up to the final reads."""
         world, plan, timeline = self._world, self._plan, self._world.timeline

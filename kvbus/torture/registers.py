@@ -35,7 +35,9 @@ class RegisterClient:
         timeline: Timeline,
         recorder: Recorder,
         keys: int,
+        keyspace: str | None = None,
     ) -> None:
+        self._options = {"deadline_ms": DEADLINE_MS, **({"ks": keyspace} if keyspace else {})}
         self._number = number
         self._node = node
         self._client = client
@@ -178,7 +180,7 @@ class RegisterClient:
             then(reply)
 
         self._open += 1
-        self._client.ask({**fields, "deadline_ms": DEADLINE_MS}, answered, patience=PATIENCE_SECONDS)
+        self._client.ask({**fields, **self._options}, answered, patience=PATIENCE_SECONDS)
 
     def _new_value(self) -> str:
         self._values += 1

@@ -19,10 +19,11 @@ from kvbus.testing.verdict import Verdict
 from kvbus.testing.visibility import visibility
 from kvbus.torture import promises
 from kvbus.torture.ledger import Ledger
-from kvbus.torture.plan import Plan
+from kvbus.torture.plan import SWARM, Plan
 from kvbus.torture.reach import ReachRecorder
 from kvbus.torture.register_scene import RegisterScene
 from kvbus.torture.script import Runner, Script
+from kvbus.torture.swarm.scene import SwarmScene, swarm_keyspaces
 from kvbus.torture.trouble import Trouble
 from kvbus.torture.watcher import WATCHED_SEEDS, Watcher
 from kvbus.torture.workload import DEADLINE_MS, FIRM_KEYS, Habits, Shopper
@@ -71,23 +72,25 @@ class Result:
 
 def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: None) -> Result:
     """Run a plan to its end and judge it. ``watch`` is given the world before anything happens in it."""
+    is_swarm = plan.theme == SWARM
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
-        raft_groups=min(plan.raft_groups, plan.partitions), keyspaces={"default": _keyspace(plan)},
-        limits=_limits(plan), tombstone_grace_seconds=_GRACE_SECONDS, sites=plan.laid_out(),
+        raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm,
+        keyspaces=swarm_keyspaces(plan) if is_swarm else {"default": _keyspace(plan)},
+        limits=Limits() if is_swarm else _limits(plan), tombstone_grace_seconds=_GRACE_SECONDS, sites=plan.laid_out(),
         repair_far_bytes_s=_FAR_BYTES_S,
     )  # fmt: skip
     watch(world)
-    scene = RegisterScene(plan, world) if plan.mode == "cp" else _Scene(plan, world)
-    broke: Verdict | None = None
+    scene = (SwarmScene if is_swarm else RegisterScene if plan.mode == "cp" else _Scene)(plan, world)
     try:
         scene.play()
+        verdicts = scene.verdicts()
     except Exception:
-        broke = Verdict(checker="machine", ok=False, reason=traceback.format_exc(), judged=1)
-    verdicts = (broke,) if broke else scene.verdicts()
+        verdicts = (Verdict(checker="machine", ok=False, reason=traceback.format_exc(), judged=1),)
+    history = scene.history()
     return Result(
         plan=plan, verdicts=verdicts, trace_hash=world.trace.hexdigest(), virtual_seconds=world.timeline.now,
-        operations=len(scene.recorder.history().operations), history=scene.recorder.history(),
+        operations=len(history.operations), history=history,
     )  # fmt: skip
 
 
@@ -120,6 +123,10 @@ class _Scene:
         self._played = self._read_all = 0
         self._digests: dict[str, dict[int, str]] = {}
         self._watcher: Watcher | None = None
+
+    def history(self) -> History:
+        """Return the recorded operations."""
+        return self.recorder.history()
 
     def play(self) -> None:
         """Let everything happen, up to the final reads."""

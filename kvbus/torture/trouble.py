@@ -29,8 +29,12 @@ class Trouble:
     ``refused_starts`` names the nodes that did not start from what was left on their disks, and why.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, names: Sequence[str] | None = None) -> None:
+        """``names`` lists the nodes that faults may name, including nodes that have not joined yet."""
         self._world = world
+        self._names = names or world.names
+        # The nodes whose tables a fault has corrupted.
+        self.corrupted: dict[str, None] = {}
         self._cut: dict[Way, None] = {}
         self._changed: dict[str, float] = {}
         self._ways_changed: dict[Way, float] = {}
@@ -60,10 +64,10 @@ class Trouble:
             self._is_rough, self._lines_changed_at = True, now
             shares = {name: value for name, value in told.items() if name != "ways"}
             rule = replace(BadLine(), **cast("dict[str, Any]", shares))
-            self._world.rule(directed_ways(str(told["ways"]), self._world.names), rule)
+            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), rule)
         elif fault.kind == "clog":
             self._is_rough, self._lines_changed_at = True, now
-            self._world.rule(directed_ways(str(told["ways"]), self._world.names), BadLine(clog=True))
+            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), BadLine(clog=True))
         elif fault.kind == "heal":
             self._heal()
         else:
@@ -84,16 +88,32 @@ class Trouble:
         """End all trouble: heal the network, let everybody run, and start whoever is down."""
         self.apply(Fault(0.0, "heal"))
         for name, process in self._world.processes.items():
-            process.run_clock_at(1.0)
-            process.outlive_commits()
-            process.sync_seconds = process.usual_sync_seconds
-            self._world.resume(name)
+            was_full = process.disk.capacity_bytes is not None
+            self.repair_machine(name)
             if process.is_up and process.node.stopping:
                 self._world.kill(name)
-            if process.disk.capacity_bytes is not None:
+            if was_full:
                 self._world.kill(name)
-            _empty(process)
             self._start(name)
+
+    def repair_machine(self, name: str) -> None:
+        """Restore a node's clock rate and disk, and resume the node if it is paused."""
+        process = self._world.processes[name]
+        process.run_clock_at(1.0)
+        process.outlive_commits()
+        process.sync_seconds = process.usual_sync_seconds
+        self._world.resume(name)
+        _empty(process)
+
+    def is_undisturbed(self, name: str) -> bool:
+        """Return whether a node is ready, has a healthy disk and is affected by no network fault."""
+        if self._is_rough or self._cut or name not in self._world.processes:
+            return False
+        return self._runs(name) and self._has_good_disk(name) and self._world.processes[name].node.is_ready()
+
+    def _joined(self, ways: list[Way]) -> list[Way]:
+        index = self._world.topology.index
+        return [way for way in ways if way[0] in index and way[1] in index]
 
     def end_moves(self) -> None:
         """Let time pass until no data are on their way, and everybody is a member again."""
@@ -168,7 +188,7 @@ class Trouble:
         )
 
     def _part(self, sides: str) -> None:
-        ways = parted_ways(sides, self._world.names)
+        ways = self._joined(parted_ways(sides, self._names))
         self._cut.update(dict.fromkeys(ways))
         self._ways_changed.update(dict.fromkeys(ways, self._world.timeline.now))
         self._world.cut(ways)
@@ -249,9 +269,13 @@ class Trouble:
         processes[name].clock.jump_ms(4_000_000)
 
     def note_damage(self, name: str) -> None:
-        """Note tables that a node that runs cannot read: no fault of a plan damages what was synced."""
+        """Record a failure if a running node has corrupt tables that no fault explains."""
         process = self._world.processes[name]
-        if process.is_up and (damaged := process.engine.stats().get("damaged_tables", 0)):
+        if (
+            process.is_up
+            and name not in self.corrupted
+            and (damaged := process.engine.stats().get("damaged_tables", 0))
+        ):
             self.refused_starts.append(f"{name}: {damaged} damaged tables")
 
     def _start(self, name: str) -> None:

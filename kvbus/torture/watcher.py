@@ -24,9 +24,10 @@ _LAST_WORD_SECONDS = 15.0
 
 
 class Watcher:
-    """Watches the keyspace "default" from the start on, at one node after another."""
+    """Watches the keys with ``prefix`` in the keyspace "default", and moves to another node when one fails."""
 
-    def __init__(self, world: World, mode: str) -> None:
+    def __init__(self, world: World, mode: str, prefix: bytes = b"") -> None:
+        self._prefix = prefix
         self._world = world
         self._mode = mode
         self._terms = client_terms("default", _DEADLINE_MS)
@@ -41,7 +42,7 @@ class Watcher:
     def verdict(self) -> Verdict:
         """Judge what was told by what there is, once all is repaired and quiet."""
         self._world.timeline.run(_LAST_WORD_SECONDS)
-        there = {entry.key: entry.values for entry in self._world.client().scan(with_values=True)}
+        there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
         known = {key: [*change.values] for key, change in self._known.items() if change.values}
         wrong = [key for key in sorted(there.keys() | known.keys()) if there.get(key) != known.get(key)]
         reason = self._older or "whoever watched knows the last state of every key"
@@ -55,7 +56,7 @@ class Watcher:
             topology = yield requests.about_node(Asked, self._terms, "topology", (), {})
             if isinstance(topology, Mapping):
                 count = len(cast("Sequence[object]", topology["owners"]))
-                self._told = self._told or Told(self._terms, b"", count, self._is_older)
+                self._told = self._told or Told(self._terms, self._prefix, count, self._is_older)
                 followed = {partition for source in self._followed for partition in source.partitions}
                 missing = [partition for partition in range(count) if partition not in followed]
                 shunned, self._shunned = self._shunned, []

@@ -1,0 +1,180 @@
+"""Draws the plan of a swarm seed: the cluster, the workloads, the admin commands and the faults."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from random import Random
+
+from kvbus.sites import WITNESS, Sites
+from kvbus.torture.nemesis import Nemesis, rounded
+from kvbus.torture.plan import BOTH_MODES, SWARM, WORKLOADS, Fault, Plan
+
+_SIZES = (1, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 10)
+_DENSITIES = (0.15, 0.25, 0.4)
+"""The probabilities with which a seed enables each feature."""
+_ADDED_KEYSPACES = ("orders", "users")
+_QUORUMS = ("one", "quorum", "all")
+
+_FEATURES = (
+    "partitions", "bad_lines", "crashes", "pauses", "clocks", "disks", "workers", "blackouts", "outages",
+    "absences", "full_disks", "emptied_directories", "restored_directories", "corrupt_tables", "lost_log_tails",
+    "joins", "leaves", "force_removals", "weights", "new_keyspaces", "keyspace_settings",
+)  # fmt: skip
+"""The methods of :class:`SwarmNemesis` that a seed chooses from."""
+
+
+def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
+    """Return the swarm plan that belongs to ``seed``."""
+    rng = Random(f"swarm {seed}")
+    nodes, partitions = rng.choice(_SIZES), rng.choice((2, 4, 4, 8))
+    layout = _layout(rng, nodes)
+    plan = Plan(
+        seed=seed, theme=SWARM, mode=rng.choice(("ap", "cp", BOTH_MODES)), nodes=nodes, spare_nodes=rng.randint(1, 2),
+        replicas=sum(Sites.read(layout).replicas.values()) if layout else rng.choice((1, 2, 3, 3, 3, 3, 3, 3, 5)),
+        layout=layout, partitions=partitions, raft_groups=min(partitions, rng.choice((1, 2, 2, 4))), seconds=seconds,
+        keys=4, workloads=tuple(name for name in WORKLOADS if rng.random() < 0.5),
+    )  # fmt: skip
+    nemesis, density = SwarmNemesis(rng, plan), rng.choice(_DENSITIES)
+    features = [name for name in _FEATURES if rng.random() < density and (layout or name != "outages")]
+    faults: list[Fault] = [fault for name in features for fault in getattr(nemesis, name)()]
+    return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
+
+
+def _layout(rng: Random, nodes: int) -> str:
+    """Return the data centres of one cluster in three, and an empty string for the others."""
+    if nodes < 3 or rng.random() < 0.67:
+        return ""
+    witnesses = rng.choice((0, 1))
+    holders = nodes - witnesses
+    names = ("east", "west", "south")[: rng.choice((1, 2, 2, 3) if witnesses else (2, 2, 3))][:holders]
+    parts = [f"{name}={len(range(place, holders, len(names)))}" for place, name in enumerate(names)]
+    return ",".join([*parts, *[f"north={WITNESS}"] * witnesses])
+
+
+class SwarmNemesis(Nemesis):
+    """Adds admin commands and faults that destroy data to the faults of the other themes."""
+
+    def __init__(self, rng: Random, plan: Plan) -> None:
+        super().__init__(rng, plan.names(), plan.seconds, plan.laid_out())
+        self._founders, self._spares = self._names[: plan.nodes], self._names[plan.nodes :]
+        self._keyspaces = [*plan.keyspaces(), *_ADDED_KEYSPACES]
+
+    def absences(self) -> Iterator[Fault]:
+        """Keep one node down or partitioned for a large part of the run."""
+        name, (begin, end) = self._rng.choice(self._founders), self._instants(0.0, self._end, 2)
+        if self._rng.random() < 0.6:
+            yield Fault(begin, "kill", {"node": name})
+            yield Fault(rounded(end + self._end / 4), "start", {"node": name})
+        else:
+            yield Fault(begin, "partition", {"sides": name})
+            yield Fault(rounded(end + self._end / 4), "heal")
+
+    def full_disks(self) -> Iterator[Fault]:
+        """Keep disks full for long enough that background jobs run into them."""
+        for begin, end in self._spells(3.0, 12.0):
+            name = self._rng.choice(self._names)
+            yield Fault(begin, "fill_disk", {"node": name})
+            yield Fault(end, "empty_disk", {"node": name})
+
+    def emptied_directories(self) -> Iterator[Fault]:
+        """Empty the data directories of some nodes, or of every node in turn."""
+        rng = self._rng
+        if rng.random() < 0.4:
+            at = self._instant()
+            for name in rng.sample(self._names, len(self._names)):
+                yield Fault(at, "replace_disk", {"node": name})
+            return
+        for at in self._some_instants(3):
+            yield Fault(at, "replace_disk", {"node": rng.choice(self._names)})
+
+    def restored_directories(self) -> Iterator[Fault]:
+        """Back up data directories and restore them later."""
+        for _ in range(self._rng.randint(1, 2)):
+            name, (copied, restored) = self._rng.choice(self._names), self._instants(0.0, self._end, 2)
+            yield Fault(copied, "copy_disk", {"node": name})
+            yield Fault(restored, "restore_disk", {"node": name})
+
+    def corrupt_tables(self) -> Iterator[Fault]:
+        """Corrupt the tables of one node. A restart clears its caches, and an operator may decommission it."""
+        rng = self._rng
+        name = rng.choice(self._founders)
+        for at in self._some_instants(3):
+            yield Fault(at, "corrupt_table", {"node": name, "position": rounded(rng.random())})
+            if rng.random() < 0.6:
+                yield Fault(at, "kill", {"node": name})
+                yield Fault(rounded(at + 0.1), "start", {"node": name})
+            if rng.random() < 0.3:
+                yield from self._command(rounded(at + 0.5), "leave", node=name)
+
+    def lost_log_tails(self) -> Iterator[Fault]:
+        """Cut synced bytes off the end of a commit log."""
+        for at in self._some_instants(2):
+            told = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
+            yield Fault(at, "lose_log_tail", told)
+
+    def joins(self) -> Iterator[Fault]:
+        """Add the spare nodes."""
+        for name in self._spares:
+            yield from self._command(self._instant(), "join", node=name)
+
+    def leaves(self) -> Iterator[Fault]:
+        """Decommission nodes, and let some of them join again."""
+        for at in self._some_instants(3):
+            name = self._rng.choice(self._names)
+            yield from self._command(at, "leave", node=name)
+            yield from self._rejoin(at, name)
+
+    def force_removals(self) -> Iterator[Fault]:
+        """Force-remove nodes that are down, partitioned or healthy."""
+        for at in self._some_instants(2):
+            name, before = self._rng.choice(self._names), rounded(max(0.0, at - self._rng.uniform(0.0, 3.0)))
+            draw = self._rng.random()
+            if draw < 0.6:
+                yield Fault(before, "kill", {"node": name})
+            elif draw < 0.8:
+                yield Fault(before, "partition", {"sides": name})
+            yield from self._command(at, "force_remove", node=name)
+            yield from self._rejoin(at, name)
+
+    def weights(self) -> Iterator[Fault]:
+        """Change the weights of nodes."""
+        rng = self._rng
+        for at in self._some_instants(4):
+            yield from self._command(at, "weigh", node=rng.choice(self._names), weight=rng.choice((0.2, 1.0, 5.0)))
+
+    def new_keyspaces(self) -> Iterator[Fault]:
+        """Add keyspaces. Two operators may add the same name at once, in different modes."""
+        rng = self._rng
+        for name in _ADDED_KEYSPACES[: rng.randint(1, 2)]:
+            at, modes = rounded(self._instant() / 2), rng.sample(("ap", "cp"), rng.choice((1, 1, 2)))
+            for mode in modes:
+                yield from self._command(at, "add_keyspace", keyspace=name, mode=mode)
+
+    def keyspace_settings(self) -> Iterator[Fault]:
+        """Change the quorums of keyspaces."""
+        rng = self._rng
+        for at in self._some_instants(3):
+            settings = {"r": rng.choice(_QUORUMS), "w": rng.choice(_QUORUMS)}
+            yield from self._command(at, "set_keyspace", keyspace=rng.choice(self._keyspaces), **settings)
+
+    def _command(self, at: float, kind: str, **told: object) -> Iterator[Fault]:
+        """Send an admin command through a random node. Sometimes a second node receives a command at the same time."""
+        rng = self._rng
+        yield Fault(at, kind, {**told, "via": rng.choice(self._names)})
+        draw = rng.random()
+        if draw < 0.1:
+            yield Fault(at, kind, {**told, "via": rng.choice(self._names)})
+        elif draw < 0.2:
+            other = rng.choice(("leave", "join", "force_remove"))
+            yield Fault(at, other, {"node": rng.choice(self._names), "via": rng.choice(self._names)})
+
+    def _rejoin(self, after: float, name: str) -> Iterator[Fault]:
+        if self._rng.random() < 0.4:
+            yield from self._command(rounded(after + self._rng.uniform(1.0, 10.0)), "join", node=name)
+
+    def _instant(self) -> float:
+        return self._instants(0.0, self._end, 1)[0]
+
+    def _some_instants(self, most: int) -> list[float]:
+        return self._instants(0.0, self._end, self._rng.randint(1, most))

@@ -1,0 +1,189 @@
+"""The workload of every swarm keyspace: keys that are written once, deleted or left to expire, and shared AP sets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import cast
+
+from kvbus.sim.plain_client import Fields
+from kvbus.testing.history import History, Kind, Operation
+from kvbus.testing.lost_writes import lost_writes
+from kvbus.testing.recorder import Recorder
+from kvbus.testing.verdict import Verdict
+from kvbus.testing.visibility import visibility
+from kvbus.torture.swarm.losses import Losses
+from kvbus.torture.swarm.session import Session, outcome_of
+
+WATCHED_PREFIX = "item-"
+_SETS, _EXPIRING = "set-", "expiring-"
+_SHARED_SETS = 3
+_DAY_MS = 86_400_000
+_PADDING = b"|"
+_BATCH_KEYS = 50
+
+
+class Items:
+    """Runs operations in one keyspace. Each key holds a set of elements, and each element is added only once."""
+
+    def __init__(self, session: Session, rng: Random, workloads: Sequence[str]) -> None:
+        self._session, self._rng = session, rng
+        self._is_ap = session.mode == "ap"
+        self._has_ttls = "ttls" in workloads
+        self.recorder = Recorder()
+        self._count = 0
+        self._keys: list[str] = []
+        self._deletable: list[str] = []
+        # The recorder's numbers of the operations that did not require a quorum.
+        self._weak: set[int] = set()
+        self._actions: list[Callable[[], None]] = [self._put, self._get]
+        self._actions += [self._delete] * ("deletes" in workloads) + [self._put_expiring] * self._has_ttls
+        self._actions += [self._add_to_set] * ("sets" in workloads and self._is_ap)
+
+    def load(self) -> None:
+        """Write a few batches of large values, so that there are tables to corrupt and data to move."""
+        for _ in range(self._rng.randint(1, 3)):
+            size = self._rng.choice((10, 200, 2000))
+            elements = [self._new_element() for _ in range(_BATCH_KEYS)]
+            keys = [self._new_key(WATCHED_PREFIX, element) for element in elements]
+            node = self._session.choose_node()
+            numbers = [self._begin("add", key, node, element=each) for key, each in zip(keys, elements, strict=True)]
+            values = [element.encode() + _PADDING + self._rng.randbytes(size) for element in elements]
+            fields = {"op": "mput", "keys": [key.encode() for key in keys], "values": values, **self._quorum()}
+            self._session.ask_batch(node, fields, [partial(self._written, number) for number in numbers])
+
+    def act(self) -> None:
+        """Start one random operation."""
+        self._rng.choice(self._actions)()
+
+    def read_all(self) -> None:
+        """Read every key that was written, in batches that go to random members."""
+        session, keys = self._session, list(dict.fromkeys(self._keys))
+        for first in range(0, len(keys), _BATCH_KEYS):
+            batch, node = keys[first : first + _BATCH_KEYS], session.choose_member()
+            numbers = [self._begin("read", key, node, final=True) for key in batch]
+            fields = {"op": "mget", "keys": [key.encode() for key in batch]}
+            session.ask_batch(node, fields, [partial(self._found, number, None) for number in numbers])
+
+    def verdicts(self, losses: Losses, *, clocks_are_right: bool) -> list[Verdict]:
+        """Check that no write was lost, that quorum reads saw quorum writes, and that values expired."""
+        recorded = self.recorder.history().operations
+        operations = [self._as_promised(number, each, losses) for number, each in enumerate(recorded)]
+        lasting = [each for each in operations if not each.key.startswith(_EXPIRING)]
+        verdicts = [replace(lost_writes(History(tuple(lasting))), checker="durable")]
+        removed = {each.element for each in operations if each.op == "remove"}
+        firm = [
+            each
+            for number, each in enumerate(operations)
+            if number not in self._weak and each.element not in removed
+            if not each.final and not each.key.startswith(_EXPIRING)
+        ]
+        if any(each.op == "read" and each.outcome == "ok" for each in firm):
+            verdicts.append(visibility(History(tuple(firm))))
+        if self._has_ttls and clocks_are_right:
+            reads = [each for each in operations if each.final and each.key.startswith(_EXPIRING)]
+            alive = [each.key for each in reads if each.found]
+            reason = f"{alive[0]} has outlived its TTL" if alive else "every value with a short TTL expired"
+            verdicts.append(Verdict(checker="expired", ok=not alive, reason=reason, judged=len(reads)))
+        return verdicts
+
+    def _as_promised(self, number: int, operation: Operation, losses: Losses) -> Operation:
+        """Turn an acknowledged AP write into one with an unknown outcome if a fault was allowed to destroy it."""
+        if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
+            return operation
+        safe_after = max(
+            losses.ap_writes_after,
+            losses.weak_writes_after if number in self._weak else losses.ap_writes_after,
+            losses.ap_deletes_after if operation.op == "remove" else losses.ap_writes_after,
+        )
+        return operation if operation.start > safe_after else replace(operation, outcome="unknown")
+
+    def _put(self) -> None:
+        element = self._new_element()
+        ttl = {"ttl_ms": _DAY_MS} if self._has_ttls and self._rng.random() < 0.3 else {}
+        self._add(self._new_key(WATCHED_PREFIX, element), element, element.encode(), ttl)
+
+    def _put_expiring(self) -> None:
+        element = self._new_element()
+        self._add(self._new_key(_EXPIRING, element), element, element.encode(), {"ttl_ms": self._rng.randint(1, 3000)})
+
+    def _get(self) -> None:
+        if self._keys:
+            self._read(self._rng.choice(self._keys), None)
+
+    def _add_to_set(self) -> None:
+        key = f"{_SETS}{self._rng.randrange(_SHARED_SETS)}"
+        self._keys.append(key)
+
+        def write(found: tuple[str, ...], reply: Fields) -> None:
+            element = self._new_element()
+            self._add(key, element, ",".join((*found, element)).encode(), {"ctx": reply["ctx"]})
+
+        self._read(key, write)
+
+    def _delete(self) -> None:
+        if not self._deletable:
+            return
+        key = self._deletable.pop(self._rng.randrange(len(self._deletable)))
+
+        def delete(found: tuple[str, ...], reply: Fields) -> None:
+            if found:
+                node = self._session.choose_node()
+                number = self._begin("remove", key, node, element=found[0])
+                context = {"ctx": reply["ctx"]} if self._is_ap else {}
+                fields = {"op": "delete", "key": key.encode(), **context, **self._draw_quorum(number)}
+                self._session.ask(node, fields, partial(self._written, number, found=found))
+
+        self._read(key, delete)
+
+    def _add(self, key: str, element: str, value: bytes, options: Fields) -> None:
+        node = self._session.choose_node()
+        number = self._begin("add", key, node, element=element)
+        fields = {"op": "put", "key": key.encode(), "value": value, **options, **self._draw_quorum(number)}
+        self._session.ask(node, fields, partial(self._written, number))
+
+    def _read(self, key: str, then: Callable[[tuple[str, ...], Fields], None] | None) -> None:
+        node = self._session.choose_node()
+        number = self._begin("read", key, node)
+        fields = {"op": "get", "key": key.encode(), **self._draw_quorum(number)}
+        self._session.ask(node, fields, partial(self._found, number, then))
+
+    def _found(self, number: int, then: Callable[[tuple[str, ...], Fields], None] | None, reply: Fields | None) -> None:
+        outcome, error = outcome_of(reply)
+        if reply is None or outcome != "ok":
+            self.recorder.end(number, self._session.now, outcome, error=error)
+            return
+        values = (value.partition(_PADDING)[0].decode() for value in cast("list[bytes]", reply["values"]))
+        found = tuple(sorted({element for value in values for element in value.split(",")}))
+        self.recorder.end(number, self._session.now, "ok", found=found)
+        if then is not None:
+            then(found, reply)
+
+    def _written(self, number: int, reply: Fields | None, found: tuple[str, ...] | None = None) -> None:
+        outcome, error = outcome_of(reply)
+        operation = self.recorder.end(number, self._session.now, outcome, error=error, found=found)
+        if outcome == "ok" and operation.op == "add" and operation.key.startswith(WATCHED_PREFIX):
+            self._deletable.append(operation.key)
+
+    def _quorum(self) -> Fields:
+        return {"cl": "quorum"} if self._is_ap else {}
+
+    def _draw_quorum(self, number: int) -> Fields:
+        """Require a quorum for two AP operations in three. The others use the settings of the keyspace."""
+        if self._is_ap and self._rng.random() < 1 / 3:
+            self._weak.add(number)
+            return {}
+        return self._quorum()
+
+    def _begin(self, op: Kind, key: str, node: str, *, element: str | None = None, final: bool = False) -> int:
+        return self.recorder.begin(self._session.now, 0, op, key, element=element, node=node, final=final)
+
+    def _new_element(self) -> str:
+        self._count += 1
+        return str(self._count)
+
+    def _new_key(self, prefix: str, element: str) -> str:
+        self._keys.append(prefix + element)
+        return prefix + element

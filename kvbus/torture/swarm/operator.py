@@ -1,0 +1,325 @@
+"""The simulated operator, who runs admin commands and replaces data directories as the manual describes.
+
+The operator replaces the next directory as soon as the previous node reports that it is ready, and never passes
+``--force``. The cluster itself has to refuse a command that would lose acknowledged CP writes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from functools import partial
+from typing import NamedTuple, cast
+
+from kvbus.core.types import NodeIndex
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
+from kvbus.torture.plan import Fault, Plan
+from kvbus.torture.swarm.losses import Losses
+from kvbus.torture.trouble import Trouble
+
+_POLL_SECONDS = 0.1
+_RESTART_SECONDS = 1.0
+_LOG_HEADER_BYTES = 40
+
+
+class _Backup(NamedTuple):
+    """A copy of a data directory, and the members that its topology names."""
+
+    disk: MemoryDisk
+    members: list[NodeIndex]
+
+
+class Operator:
+    """Applies the faults of a swarm plan.
+
+    Attributes:
+        modes: For each keyspace, every mode that the cluster has confirmed for it.
+        losses: The replicas that faults have destroyed.
+    """
+
+    def __init__(self, plan: Plan, world: World, on_keyspace: Callable[[str, str], object]) -> None:
+        """Create the operator. ``on_keyspace`` receives the name and mode of each keyspace that is added."""
+        self._plan, self._world, self._on_keyspace = plan, world, on_keyspace
+        self.trouble = Trouble(world, plan.names())
+        self.losses = Losses(world, self.trouble)
+        self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
+        self._backups: dict[NodeIndex, _Backup] = {}
+        # Faults that wait until the cluster can survive them. Each returns True once it has been applied.
+        self._deferred: list[Callable[[], bool]] = []
+        self._joining: set[str] = set()
+        self._removals: Counter[str] = Counter()
+        self._truncating: set[str] = set()
+        self._truncated: dict[str, None] = {}
+        self._has_ended = False
+        self._poll()
+
+    def apply(self, fault: Fault) -> None:
+        """Apply one fault. A fault that concerns a node that is not a member has no effect."""
+        kind, told = fault.kind, fault.told
+        name, via = str(told.get("node", "")), str(told.get("via", ""))
+        if kind in ("add_keyspace", "set_keyspace"):
+            self._change_keyspace(kind, told, via)
+        elif kind == "join":
+            if name not in self._world.members() and not self._removals[name]:
+                self._join(name, via)
+        elif not name:
+            self.trouble.apply(fault)
+        elif not self._is_managed(name):
+            return
+        elif kind == "leave":
+            self._remove(name, {"name": name}, via)
+        elif kind == "weigh":
+            self._world.change_members("admin.weigh", {"name": name, "weight": told["weight"]}, via=via)
+        elif kind == "force_remove":
+            self._defer(partial(self._force_remove, name, via))
+        elif kind == "copy_disk":
+            self._back_up(name)
+        elif kind in ("replace_disk", "restore_disk"):
+            self._defer(partial(self._replace, name, restores=kind == "restore_disk"))
+        elif kind == "corrupt_table":
+            self._defer(partial(self._corrupt, name, cast("float", told["position"])))
+        elif kind == "lose_log_tail":
+            self._defer(partial(self._begin_truncation, name, cast("int", told["bytes"])))
+        elif name not in self._truncating:
+            self.trouble.apply(fault)
+
+    def end_faults(self) -> None:
+        """Heal the network, repair the machines and start every member that is down. No running node is restarted."""
+        self._has_ended = True
+        self._deferred.clear()
+        self._truncating.clear()
+        self.trouble.apply(Fault(0.0, "heal"))
+        for name in self._world.processes:
+            self.trouble.repair_machine(name)
+        self._tend()
+
+    def replace_corrupt_directories(self) -> None:
+        """Give each member with corrupt tables an empty data directory, which is the remedy in the manual."""
+        for name in [each for each in self.trouble.corrupted if self._is_managed(each)]:
+            self._install(name, None)
+
+    def restart_all(self) -> None:
+        """Cut the power of every member and start them again."""
+        for name in self._world.members():
+            self._world.lose_power(name)
+        self._tend()
+
+    def _is_managed(self, name: str) -> bool:
+        return name in self._world.members() and name in self._world.processes and name not in self._joining
+
+    def _defer(self, attempt: Callable[[], bool]) -> None:
+        self.losses.poll()
+        if not attempt():
+            self._deferred.append(attempt)
+
+    def _poll(self) -> None:
+        self.losses.poll()
+        deferred, self._deferred = self._deferred, []
+        self._deferred = [attempt for attempt in deferred if not attempt()] + self._deferred
+        if self._has_ended:
+            self._tend()
+        self._world.timeline.at(self._world.timeline.now + _POLL_SECONDS, self._poll)
+
+    def _tend(self) -> None:
+        """Start members that are down and stop former members."""
+        world = self._world
+        for name, process in list(world.processes.items()):
+            if not self._is_managed(name):
+                self._stop_former_member(name)
+            elif not process.is_up:
+                if not self.trouble.refused_starts:
+                    self.trouble.apply(Fault(0.0, "start", {"node": name}))
+            elif self.losses.is_pending(name) and not self._knows_a_member(name, process.topology.state.living()):
+                self._install(name, None)
+
+    def _stop_former_member(self, name: str) -> None:
+        process = self._world.processes[name]
+        if process.is_up:
+            if not process.topology.state.entries[process.index].is_gone:
+                # A force-removed node that has not learnt of its removal has accepted writes until now.
+                self.losses.weak_writes_after = self._world.timeline.now
+            self._world.kill(name)
+
+    def _change_keyspace(self, kind: str, told: Mapping[str, object], via: str) -> None:
+        name = str(told["keyspace"])
+        if kind == "set_keyspace":
+            if name in self.modes:
+                self._world.change_members("admin.keyspace", {"name": name, "r": told["r"], "w": told["w"]}, via=via)
+            return
+        mode = str(told["mode"])
+
+        def added(reply: Mapping[str, object]) -> None:
+            if name not in self.modes:
+                self._on_keyspace(name, mode)
+            self.modes.setdefault(name, []).append(mode)
+
+        self._world.change_members("admin.keyspace", {"name": name, "mode": mode}, added, via=via)
+
+    def _join(self, name: str, via: str = "") -> None:
+        if name in self._joining:
+            return
+        if name in self._world.processes:
+            self._stop_former_member(name)
+        self._joining.add(name)
+        self.trouble.corrupted.pop(name, None)
+        self._world.skip_directory_wait()
+        done = partial(self._joining.discard, name)
+        self._world.join(name, done, via=via, refused=partial(self._join_again, name, via))
+
+    def _join_again(self, name: str, via: str) -> None:
+        """Repeat a refused join of a member whose directory was emptied, as its service manager would."""
+
+        def again() -> None:
+            self._joining.discard(name)
+            if name in self._world.members():
+                self._join(name, via)
+
+        self._world.timeline.at(self._world.timeline.now + _RESTART_SECONDS, again)
+
+    def _remove(self, name: str, fields: Mapping[str, object], via: str) -> None:
+        def done(reply: object = None) -> None:
+            self._removals[name] -= 1
+
+        self._removals[name] += 1
+        self._world.change_members("admin.leave", fields, done, via=via, refused=done)
+
+    def _force_remove(self, name: str, via: str) -> bool:
+        """Force-remove a member, even while another one rebuilds. Only damage that no node can see defers this."""
+        world, losses = self._world, self.losses
+        if not self._is_managed(name):
+            return True
+        if any(other != name for other in (*self.trouble.corrupted, *self._truncating, *self._truncated)):
+            return False
+        node, is_second_loss, begun = world.topology.index[name], not losses.can_lose(name), world.timeline.now
+
+        def is_repaired() -> bool:
+            nonlocal begun
+            if self._removals[name] or world.is_moving():
+                begun = losses.weak_writes_after = world.timeline.now
+                if is_second_loss:
+                    losses.ap_writes_after = begun
+            return not self._removals[name] and (
+                bool(world.topology.living >> node & 1) or losses.have_caught_up(begun)
+            )
+
+        self._remove(name, {"name": name, "lost": True}, via)
+        losses.add(name, is_repaired)
+        is_repaired()
+        return True
+
+    def _back_up(self, name: str) -> None:
+        """Copy the data directory of a stopped node, and start the node again."""
+        process = self._world.processes[name]
+        if process.is_up and not self.losses.is_pending(name):
+            self._world.kill(name)
+            self._backups[process.index] = _Backup(deepcopy(process.disk), process.topology.state.living())
+            self.trouble.apply(Fault(0.0, "start", {"node": name}))
+
+    def _replace(self, name: str, *, restores: bool) -> bool:
+        if not self._is_managed(name):
+            return True
+        if not self.losses.can_lose(name) or name in self._truncating:
+            return False
+        backup = self._backups.get(self._world.processes[name].index) if restores else None
+        if backup is not None or not restores:
+            self._install(name, backup)
+        return True
+
+    def _install(self, name: str, backup: _Backup | None) -> None:
+        """Start a member from a backup or from an empty directory."""
+        world = self._world
+        process = world.processes[name]
+        world.kill(name)
+        self.trouble.corrupted.pop(name, None)
+        self.losses.add(name, partial(self._is_rebuilt, name, process.index))
+        founders = [NodeIndex(node) for node in range(self._plan.nodes)]
+        if backup is not None and self._knows_a_member(name, backup.members):
+            process.disk = deepcopy(backup.disk)
+            process.disk.stamped = f"restored at {world.timeline.now}"
+            process.disk.capacity_bytes = None
+            self.losses.ap_deletes_after = world.timeline.now
+        elif not process.config.join and self._knows_a_member(name, founders):
+            process.disk = MemoryDisk()
+        else:
+            self._join(name)
+            return
+        world.skip_directory_wait()
+        self.trouble.apply(Fault(0.0, "start", {"node": name}))
+
+    def _knows_a_member(self, name: str, known: list[NodeIndex]) -> bool:
+        """Return whether ``known`` includes a current member other than the node. Otherwise it needs ``join``."""
+        topology = self._world.topology
+        others = topology.living & ~(1 << topology.index[name])
+        return not others or any(others >> node & 1 for node in known)
+
+    def _is_rebuilt(self, name: str, node: NodeIndex) -> bool:
+        world = self._world
+        if not world.topology.living >> node & 1:
+            return not world.is_moving()
+        process = world.processes[name]
+        return name not in self._joining and process.is_up and process.node.is_ready()
+
+    def _corrupt(self, name: str, position: float) -> bool:
+        """Flip four bytes at ``position``, a fraction of the total size of the node's tables."""
+        if not self._is_managed(name):
+            return True
+        process = self._world.processes[name]
+        tables = [file.data for path, file in sorted(process.disk.files.items()) if path.startswith("table-")]
+        if not any(tables) or not self.losses.can_lose(name):
+            return False
+        offset = int(position * (sum(map(len, tables)) - 1))
+        for data in tables:
+            if 0 <= offset < len(data):
+                data[offset : offset + 4] = bytes(byte ^ 0x55 for byte in data[offset : offset + 4])
+            offset -= len(data)
+        self._world.tell(name, "table corrupted")
+        self.trouble.corrupted[name] = None
+
+        def is_repaired() -> bool:
+            if self._world.topology.living >> process.index & 1:
+                if name in self.trouble.corrupted:
+                    self.losses.weak_writes_after = self._world.timeline.now
+                return name not in self.trouble.corrupted
+            self.trouble.corrupted.pop(name, None)
+            return not self._world.is_moving()
+
+        self.losses.add(name, is_repaired)
+        return True
+
+    def _begin_truncation(self, name: str, size_bytes: int) -> bool:
+        """Kill a node, and truncate its log once the other replicas have everything that it acknowledged.
+
+        No node can detect that a disk has dropped whole synced records. No protocol survives that fault together with
+        a second one, so the truncation waits for an undisturbed cluster.
+        """
+        if not self._is_managed(name) or name in self._truncating:
+            return True
+        if not self.losses.can_lose(name):
+            return False
+        self._world.kill(name)
+        self._truncating.add(name)
+        self._deferred.append(partial(self._truncate, name, size_bytes, self._world.timeline.now))
+        return True
+
+    def _truncate(self, name: str, size_bytes: int, killed_at: float) -> bool:
+        world, losses = self._world, self.losses
+        if self._is_managed(name):
+            if not losses.can_lose(name) or not losses.have_caught_up(killed_at, without=name):
+                return False
+            files = world.processes[name].disk.files
+            for path in sorted(path for path in files if path.startswith("log-0"))[-1:]:
+                files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data) - size_bytes))
+            world.tell(name, "log truncated")
+            losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
+            losses.ap_deletes_after = world.timeline.now
+            self._truncated[name] = None
+            self.trouble.apply(Fault(0.0, "start", {"node": name}))
+        self._truncating.discard(name)
+        return True
+
+    def _has_recovered_tail(self, name: str, truncated_at: float) -> bool:
+        if self.losses.have_caught_up(truncated_at):
+            self._truncated.pop(name, None)
+        return name not in self._truncated
