@@ -277,8 +277,7 @@ class CpMode(Mode):
         count = len(columns.calls)
         if self._calls.pending + count > self._context.limits.pending_ops:
             self._context.metrics.shed_total += count
-            details = {"retry_after_ms": _RETRY_AFTER_MS}
-            self._calls.fail(columns, Overloaded("the node has too many operations in flight", details=details), out)
+            self._calls.fail(columns, _overloaded(), out)
             return
         self._calls.pending += count
         options = columns.options
@@ -322,6 +321,10 @@ class CpMode(Mode):
 
     def _start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         self._calls.pending += 1
+        if self._calls.pending > self._context.limits.pending_ops:
+            self._context.metrics.shed_total += 1
+            self._end_scan(scan, _overloaded(), now, now, out)
+            return
         try:
             self._scans.start(scan, self._keyspaces[scan.keyspace], now, out)
         except ClientError as error:
@@ -349,3 +352,7 @@ class CpMode(Mode):
     def _new_batch(self) -> BatchId:
         self._next_batch += 1
         return BatchId(self._next_batch)
+
+
+def _overloaded() -> Overloaded:
+    return Overloaded("the node has too many operations in flight", details={"retry_after_ms": _RETRY_AFTER_MS})
