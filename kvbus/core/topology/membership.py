@@ -36,7 +36,7 @@ from kvbus.core.topology.paxos import (
 from kvbus.core.topology.tables import Topology
 from kvbus.core.topology.wishes import Wishes
 from kvbus.core.types import NodeIndex
-from kvbus.errors import BadRequest, ClientError, PeerProtocolError, Unsupported
+from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode
 
 KNOWN = 0x31
@@ -45,6 +45,8 @@ KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, 
 """How peer frames begin that are about the topology."""
 _TELL_AGAIN_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
+_MAX_WAITING_CHANGES = 256
+_RETRY_AFTER_MS = 1000
 _GATHER_SECONDS = 30.0
 """So long a move waits for others to get as far: each document holds all members up for some syncs."""
 
@@ -136,6 +138,11 @@ class Membership:
         deadline_ms = fields.get("deadline_ms", _DEADLINE_SECONDS * 1000)
         if not isinstance(deadline_ms, int | float) or deadline_ms <= 0:
             raise BadRequest("deadline_ms must be a positive number")
+        if len(self._paxos.changes) >= _MAX_WAITING_CHANGES:
+            raise Overloaded(
+                f"{_MAX_WAITING_CHANGES} changes already wait at this node; check that a majority is up, then retry",
+                details={"retry_after_ms": _RETRY_AFTER_MS},
+            )
         done = partial(self._done, call)
         self._paxos.changes.append(Change(wish, done, now + deadline_ms / 1000))
         # This node's own wish has no deadline, and may wait for the very member that is to be given up.
