@@ -23,6 +23,7 @@ from kvbus.core.topology.paxos import Kept
 from kvbus.core.topology.wishes import Wishes
 from kvbus.core.types import NodeIndex
 from kvbus.core.watches import Watches
+from kvbus.errors import CorruptionError
 from kvbus.identity import NodeIdentity
 from kvbus.plugins import mode_plugin
 from kvbus.ports.engine import Engine
@@ -72,9 +73,15 @@ def layout(config: NodeConfig) -> str:
 
 
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
-    """Say whether the engine holds anything of ``keyspace``."""
-    heads = map(keyspace.engine_head, range(partitions))
-    return any(next(engine.scan(head, head + AFTER_ALL), None) is not None for head in heads)
+    """Return whether the engine holds a readable key of ``keyspace``."""
+    for head in map(keyspace.engine_head, range(partitions)):
+        try:
+            if next(engine.scan(head, head + AFTER_ALL), None) is not None:
+                return True
+        except CorruptionError as error:
+            # A table spans many keyspaces, so its corruption does not show that this one has keys.
+            logger.warning("a partition of keyspace %s cannot be checked for keys: %s", keyspace.name, error)
+    return False
 
 
 def _hold_floor(identity: NodeIdentity, engine: Engine) -> int | None:
