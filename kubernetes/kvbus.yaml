@@ -86,6 +86,11 @@ spec:
               exec kvbus node --config /dev/null
           env:
             - { name: KVBUS_NODE__DATA_DIR, value: /data }
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+            # Clients are given names such as kvbus-0.kvbus.NAMESPACE.svc, which resolve in every namespace.
+            - { name: KVBUS_NODE__CLIENT_DOMAIN, value: $(NAMESPACE).svc }
             - { name: KVBUS_CLUSTER__NAME, value: kvbus }
             - { name: KVBUS_CLUSTER__RAFT_GROUPS, value: "8" }
             - { name: KVBUS_LISTEN__CLIENT, value: "tcp://0.0.0.0:7400" }

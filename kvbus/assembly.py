@@ -229,7 +229,12 @@ def assemble(
     )
     node = Node(
         identity=Identity(
-            me=me, name=config.name, cluster=config.cluster, version=__version__, node_ids=handshake.node_ids
+            me=me,
+            name=config.name,
+            cluster=config.cluster,
+            version=__version__,
+            node_ids=handshake.node_ids,
+            client_domain=config.client_domain,
         ),
         topology=topology,
         keyspaces=keyspaces,

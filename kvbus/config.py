@@ -93,6 +93,7 @@ class _Checker:
             faults_enabled=settings.faults.enabled,
             join=tuple(settings.cluster.join or ()),
             rejoin=settings.cluster.rejoin,
+            client_domain=settings.node.client_domain or "",
         )
 
     def _listen(self) -> Listen:

@@ -64,6 +64,8 @@ class NodeConfig:
     """Client addresses of members that a new node asks to be taken in by."""
     rejoin: bool = False
     """Whether a node that the cluster has removed empties its data directory at startup and joins as a new member."""
+    client_domain: str = ""
+    """The DNS domain that this node appends to the members' host names when it reports them to clients."""
     configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     """The keyspaces of the file, where the cluster has decided on more since, or on other settings."""
     founders: tuple[Member, ...] = ()
@@ -117,6 +119,7 @@ class NodeConfig:
             "node": {
                 "name": self.name, "data_dir": self.data_dir, "dc": me.dc, "rack": me.rack, "weight": me.weight,
                 **({"host": host} if self.join else {}),
+                **({"client_domain": self.client_domain} if self.client_domain else {}),
             },
             "listen": {
                 "client": listen.client, "peer": listen.peer, "gossip": listen.gossip, "http": listen.http,

@@ -56,6 +56,7 @@ class NodeSection(Section):
     weight: Weight | None = None
     host: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_.:-]+$")
     """Under which others reach a node that joins and listens on all addresses of its machine."""
+    client_domain: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9_.-]*$")
 
 
 class ListenSection(Section):

@@ -52,6 +52,7 @@ class Identity:
     cluster: str
     version: str
     node_ids: Callable[[], Mapping[str, str]] = dict
+    client_domain: str = ""
 
 
 class Node:
@@ -327,7 +328,10 @@ class Node:
             return self._hello()
         if op == "topology":
             found = self.topology.document(
-                self.links.states(tick.now), self.gossip.verdicts(self.topology), self.identity.node_ids()
+                self.links.states(tick.now),
+                self.gossip.verdicts(self.topology),
+                self.identity.node_ids(),
+                self.identity.client_domain,
             )
             if shared := self._raft_groups():
                 found["raft_groups"] = shared

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -12,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from kvbus.config import load_config
 from tests.tidy.tree import CHECKOUT
 
 FOLDER = CHECKOUT / "kubernetes"
@@ -36,6 +38,17 @@ def of_kind(kind: str) -> dict[str, Any]:
     return next(each for each in documents() if each["kind"] == kind)
 
 
+def environment(container: dict[str, Any]) -> dict[str, str]:
+    """Return a container's variables in the namespace ``data``; ``$(NAME)`` refers to an earlier variable."""
+    variables: dict[str, str] = {}
+    for each in container["env"]:
+        if each.get("valueFrom") == {"fieldRef": {"fieldPath": "metadata.namespace"}}:
+            variables[each["name"]] = "data"
+        else:
+            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], each["value"])
+    return variables
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_kubernetes_takes_every_manifest(version: str) -> None:
     for each in documents():
@@ -52,7 +65,7 @@ def test_a_wrong_key_is_found() -> None:
 @pytest.mark.parametrize(("pod", "members", "join"), [("kvbus-0", 3, 0), ("kvbus-2", 3, 0), ("kvbus-3", 1, 3)])
 def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: int) -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
-    variables = {each["name"]: each["value"] for each in container["env"]}
+    variables = environment(container)
     (script,) = container["args"]
     begin, end = script.split("exec kvbus node --config /dev/null")
     assert not end.strip()
@@ -91,3 +104,10 @@ def test_the_controller_is_started_with_options_that_there_are() -> None:
         check=False,
     )
     assert told.returncode == 0, told.stderr
+
+
+def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
+    container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
+    config = load_config(Path("/dev/null"), environment(container) | {"KVBUS_NODE__NAME": "kvbus-0"})
+    assert config.client_domain == "data.svc"
+    assert of_kind("Service")["spec"]["publishNotReadyAddresses"] is True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvbus.core.addresses import is_wildcard
+from kvbus.core.addresses import in_domain, is_wildcard
 from kvbus.core.failure_detector import Verdict
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.grouped import place_grouped
@@ -150,7 +150,11 @@ class Topology:
         return self.state.entries[node].is_leaving and bool(self.living >> node & 1)
 
     def document(
-        self, status: Mapping[NodeIndex, str], verdicts: Mapping[NodeIndex, Verdict], node_ids: Mapping[str, str]
+        self,
+        status: Mapping[NodeIndex, str],
+        verdicts: Mapping[NodeIndex, Verdict],
+        node_ids: Mapping[str, str],
+        client_domain: str = "",
     ) -> dict[str, object]:
         """Return the reply to ``topology``: ``status`` by the asked node's links, ``verdicts`` by gossip.
 
@@ -165,7 +169,9 @@ class Topology:
                     "name": member.name,
                     "node_id": node_ids.get(member.name),
                     # Nobody is to look for one that has left.
-                    "client": None if is_wildcard(member.client) or not self.living >> i & 1 else member.client,
+                    "client": None
+                    if is_wildcard(member.client) or not self.living >> i & 1
+                    else in_domain(member.client, client_domain),
                     "dc": member.dc,
                     "rack": member.rack,
                     "weight": member.weight,
