@@ -1,4 +1,10 @@
-# kvbus autoscale, which changes the StatefulSet's replicas and nothing else.
+# kvbus autoscale. Its role allows it to scale the StatefulSet and to write the ConfigMap below, and nothing else.
+# The ConfigMap records which pod the autoscaler has requested.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvbus-autoscale
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -10,8 +16,12 @@ metadata:
   name: kvbus-autoscale
 rules:
   - apiGroups: [apps]
-    resources: [statefulsets]
+    resources: [statefulsets/scale]
     resourceNames: [kvbus]
+    verbs: [get, patch]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kvbus-autoscale]
     verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

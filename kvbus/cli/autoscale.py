@@ -107,9 +107,9 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
 
         return CommandProvider(settings.add_command, settings.remove_command)
     if settings.provider == "kubernetes":
-        from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect
+        from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect, core_api
 
-        return KubernetesProvider(settings.statefulset, settings.namespace, connect())
+        return KubernetesProvider(settings.statefulset, settings.namespace, connect(), core_api())
     from kvbus.autoscale.providers.local import LocalProvider, claim
 
     if place is None:

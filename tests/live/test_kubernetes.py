@@ -6,11 +6,15 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from itertools import count
 
 import pytest
 
+from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
+from kvbus.autoscale.view import Member, View
 from tests.live.kubernetes_api import control_plane, wait_until
+from tests.unit.test_autoscale_kubernetes import need_kubernetes, seen
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +48,16 @@ class Namespace:
     def wait_for_pods(self, number):
         wait_until(lambda: len(self.get("pods")["items"]) == number, f"there are {number} pods")
 
+    def wait_until_idle(self):
+        """Wait for the controller's status updates, with which a patch of the whole StatefulSet would conflict."""
+
+        def is_idle():
+            found = self.get("statefulset", "kvbus")
+            status = found["status"].get("observedGeneration"), found["status"]["replicas"]
+            return status == (found["metadata"]["generation"], found["spec"]["replicas"])
+
+        wait_until(is_idle, "the StatefulSet's status is current")
+
     def claims(self):
         """Return the ids of the volume claims that are neither being deleted nor left to the garbage collector."""
         found = [claim["metadata"] for claim in self.get("persistentvolumeclaims")["items"]]
@@ -59,6 +73,22 @@ def plane(tmp_path_factory):
 @pytest.fixture
 def namespace(plane):
     return Namespace(plane)
+
+
+@pytest.fixture
+def provider(plane, namespace):
+    """Return a function that makes a provider with the token of the autoscaler's service account."""
+    client = need_kubernetes()
+    with ExitStack() as stack:
+
+        def make():
+            settings = client.Configuration(host=plane.url)
+            settings.ssl_ca_cert, settings.proxy = plane.certificate, None
+            token = namespace.kubectl("create", "token", "kvbus-autoscale").stdout.strip()
+            api = stack.enter_context(client.ApiClient(settings, "Authorization", f"Bearer {token}"))
+            return KubernetesProvider("kvbus", namespace.name, client.AppsV1Api(api), client.CoreV1Api(api))
+
+        yield make
 
 
 @pytest.mark.parametrize("installed", [CURRENT, FIRST])
@@ -104,3 +134,64 @@ def test_the_pods_pass_pod_security_restricted_and_use_a_local_image(namespace, 
     assert "PodSecurity" not in namespace.apply(CURRENT).stderr
     pods = [item["spec"]["template"]["spec"] for item in namespace.get("statefulsets,deployments")["items"]]
     assert [each["imagePullPolicy"] for pod in pods for each in pod["containers"]] == ["IfNotPresent"] * 2
+
+
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_the_autoscaler_cannot_change_the_pod_template(namespace, upgraded):
+    if upgraded:
+        namespace.apply(FIRST)
+    namespace.apply(CURRENT)
+    patch = json.dumps([{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": "other"}])
+    account = f"--as=system:serviceaccount:{namespace.name}:kvbus-autoscale"
+    done = namespace.kubectl(account, "patch", "statefulset", "kvbus", "--type=json", "--patch", patch, check=False)
+    assert "Forbidden" in done.stderr
+
+
+@pytest.mark.parametrize("installed", [CURRENT, FIRST])
+def test_the_provider_adds_and_removes_pods_with_either_role(namespace, provider, installed):
+    namespace.apply(installed)
+    namespace.wait_until_idle()
+    after_leaving = seen(3)
+    provider().add("kvbus-3", after_leaving)
+    assert namespace.replicas == 4
+    namespace.kubectl("apply", "--filename", f"{installed}/autoscale.yaml")
+    restarted = provider()
+    assert (restarted.starting(after_leaving), restarted.left(after_leaving)) == (["kvbus-3"], [])
+    left_again = View(members=(*after_leaving.members, Member(name="kvbus-3", is_gone=True)))
+    assert restarted.left(left_again) == ["kvbus-3"]
+    namespace.wait_until_idle()
+    restarted.remove("kvbus-3", left_again)
+    assert namespace.replicas == 3
+
+
+def test_a_running_provider_follows_the_upgrade_of_its_role(namespace, provider):
+    namespace.apply(FIRST)
+    namespace.wait_until_idle()
+    pods = provider()
+    pods.add("kvbus-3", seen(count=3))
+    namespace.kubectl("apply", "--filename", f"{CURRENT}/autoscale.yaml")
+    namespace.wait_until_idle()
+    pods.add("kvbus-4", seen(count=4))
+    assert namespace.replicas == 5
+
+
+def test_the_provider_does_not_overwrite_a_concurrent_change(namespace, provider):
+    namespace.apply(CURRENT)
+    pods = provider()
+    found = pods._read()
+    namespace.scale(5)
+    with pytest.raises(KubernetesError):
+        pods._set(found, 2, {})
+    assert namespace.replicas == 5
+
+
+def test_a_provider_without_rights_names_the_fix(namespace, provider):
+    namespace.kubectl("create", "serviceaccount", "kvbus-autoscale")
+    with pytest.raises(KubernetesError, match=r"Forbidden; apply kubernetes/autoscale\.yaml"):
+        provider().new_name(seen())
+
+
+def test_a_missing_statefulset_is_not_reported_as_a_missing_right(namespace, provider):
+    namespace.kubectl("apply", "--filename", f"{CURRENT}/autoscale.yaml")
+    with pytest.raises(KubernetesError, match="Not Found"):
+        provider().new_name(seen())

@@ -88,10 +88,11 @@ def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: i
     assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400", bool(join)]
 
 
-def test_the_controller_may_change_the_statefulset_that_it_is_for_and_nothing_else() -> None:
-    (rule,) = of_kind("Role")["rules"]
-    assert rule["resourceNames"] == [of_kind("StatefulSet")["metadata"]["name"]]
-    assert (rule["resources"], rule["verbs"]) == (["statefulsets"], ["get", "patch"])
+def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map() -> None:
+    assert [(rule["resources"], rule["resourceNames"], rule["verbs"]) for rule in of_kind("Role")["rules"]] == [
+        (["statefulsets/scale"], [of_kind("StatefulSet")["metadata"]["name"]], ["get", "patch"]),
+        (["configmaps"], [of_kind("ConfigMap")["metadata"]["name"]], ["get", "patch"]),
+    ]
 
 
 def test_the_controller_is_started_with_options_that_there_are() -> None:

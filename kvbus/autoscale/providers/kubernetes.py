@@ -1,20 +1,29 @@
-"""The pods of a StatefulSet: their number is its ``replicas``, and the last one goes first.
+"""The Kubernetes provider: it changes the ``replicas`` of a StatefulSet, which removes the last pod first.
 
-A pod's name is given again, so a pod that has left and one that is to join look alike. The StatefulSet keeps which it
-is: an annotation names the pod that was asked for, and how often there had been one of that name.
+Pod names are reused, so a pod whose node has left looks like one that is about to join. The provider therefore records
+which pod it has requested, and how many members have had that name before.
+
+It scales through the ``scale`` subresource and keeps the record in the ConfigMap ``NAME-autoscale``, so it needs no
+right to change the pod template. Deployments with the earlier role have neither. There it patches the StatefulSet and
+keeps the record in an annotation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from http import HTTPStatus
 from importlib import import_module
-from typing import Protocol, cast
+from typing import NamedTuple, Protocol, cast
 
 from kvbus.autoscale.view import View
 from kvbus.errors import ConfigError, KvbusError
 
 _ASKED = "kvbus-autoscale-asked-for"
 _TIMEOUT_SECONDS = 10
+
+_Patch = Sequence[Mapping[str, object]]
+"""A JSON Patch (RFC 6902)."""
 
 
 class _Metadata(Protocol):
@@ -27,23 +36,49 @@ class _Spec(Protocol):
 
 
 class StatefulSet(Protocol):
-    """What is read of one."""
+    """The fields that are read of a StatefulSet or of its ``scale`` subresource."""
 
     metadata: _Metadata
     spec: _Spec
 
 
+class _ConfigMap(Protocol):
+    data: Mapping[str, str] | None
+
+
 class Apps(Protocol):
-    """What is used of ``kubernetes.client.AppsV1Api``."""
+    """The methods of ``kubernetes.client.AppsV1Api`` that the provider uses."""
 
     def read_namespaced_stateful_set(self, name: str, namespace: str, *, _request_timeout: int) -> StatefulSet:
-        """Return it as it is."""
+        """Return the StatefulSet."""
         ...
 
     def patch_namespaced_stateful_set(
-        self, name: str, namespace: str, body: Sequence[Mapping[str, object]], *, _request_timeout: int
-    ) -> StatefulSet:
-        """Apply a JSON Patch (RFC 6902)."""
+        self, name: str, namespace: str, body: _Patch, *, _request_timeout: int
+    ) -> object:
+        """Patch the StatefulSet."""
+        ...
+
+    def read_namespaced_stateful_set_scale(self, name: str, namespace: str, *, _request_timeout: int) -> StatefulSet:
+        """Return the ``scale`` subresource."""
+        ...
+
+    def patch_namespaced_stateful_set_scale(
+        self, name: str, namespace: str, body: _Patch, *, _request_timeout: int
+    ) -> object:
+        """Patch the ``scale`` subresource."""
+        ...
+
+
+class Core(Protocol):
+    """The methods of ``kubernetes.client.CoreV1Api`` that the provider uses."""
+
+    def read_namespaced_config_map(self, name: str, namespace: str, *, _request_timeout: int) -> _ConfigMap:
+        """Return the ConfigMap."""
+        ...
+
+    def patch_namespaced_config_map(self, name: str, namespace: str, body: _Patch, *, _request_timeout: int) -> object:
+        """Patch the ConfigMap."""
         ...
 
 
@@ -68,87 +103,136 @@ def connect() -> Apps:
     return cast("Apps", client.AppsV1Api())
 
 
-class KubernetesProvider:
-    """Changes the replicas of the StatefulSet ``name``."""
+def core_api() -> Core:
+    """Return the core API of the Kubernetes that :func:`connect` has configured."""
+    return cast("Core", import_module("kubernetes.client").CoreV1Api())
 
-    def __init__(self, name: str, namespace: str, apps: Apps) -> None:
+
+class _State(NamedTuple):
+    """A StatefulSet at one ``version``. ``records`` is the ConfigMap's data, or else the StatefulSet's annotations."""
+
+    replicas: int
+    version: str
+    records: Mapping[str, str]
+    has_config_map: bool
+
+
+class KubernetesProvider:
+    """Changes the replicas of the StatefulSet ``name``. Without ``core`` it always patches the StatefulSet itself."""
+
+    def __init__(self, name: str, namespace: str, apps: Apps, core: Core | None = None) -> None:
         self._name = name
+        self._config_map = f"{name}-autoscale"
         self._namespace = namespace
         self._apps = apps
+        self._core = core
 
     def new_name(self, view: View) -> str:
         """Return the name that the next pod will have."""
-        return self._pod(self._replicas(self._read()))
+        return self._pod(self._read().replicas)
 
     def add(self, name: str, view: View) -> None:
-        """Have one pod more, unless it is there."""
+        """Add the pod, unless it exists."""
         found = self._read()
-        if name == self._pod(self._replicas(found)):
-            self._set(found, self._replicas(found) + 1, {_ASKED: _asked(name, view)})
+        if name == self._pod(found.replicas):
+            self._set(found, found.replicas + 1, {_ASKED: _asked(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the pods that never were members, and the one that was asked for."""
+        """Name the pods that never were members, and the one that was requested."""
         found = self._read()
-        pods = [self._pod(number) for number in range(self._replicas(found))]
+        pods = [self._pod(number) for number in range(found.replicas)]
         members = {member.name for member in view.members}
         return [name for name in pods if name not in members or _is_awaited(found, name, view)]
 
     def leaver(self, view: View, keep: int) -> str:
-        """Return the last pod, as Kubernetes ends no other one."""
-        return self._pod(self._replicas(self._read()) - 1)
+        """Return the last pod, because Kubernetes removes no other one."""
+        return self._pod(self._read().replicas - 1)
 
     def left(self, view: View) -> Sequence[str]:
-        """Return the last pod if it has left."""
+        """Return the last pod if its node has left."""
         found = self._read()
-        name = self._pod(self._replicas(found) - 1)
+        name = self._pod(found.replicas - 1)
         return [name] if view.has_left(name) and not _is_awaited(found, name, view) else []
 
     def remove(self, name: str, view: View) -> None:
-        """Have one pod less, unless that one is gone."""
+        """Remove the pod, unless it is gone."""
         found = self._read()
-        if name == self._pod(self._replicas(found) - 1):
-            self._set(found, self._replicas(found) - 1, {})
+        if name == self._pod(found.replicas - 1):
+            self._set(found, found.replicas - 1, {})
 
     def _pod(self, number: int) -> str:
         return f"{self._name}-{number}"
 
-    def _replicas(self, found: StatefulSet) -> int:
-        # Kubernetes takes none for one.
-        return 1 if found.spec.replicas is None else found.spec.replicas
+    def _read(self) -> _State:
+        with self._api_errors():
+            return self._read_scale() or self._read_stateful_set()
 
-    def _read(self) -> StatefulSet:
+    def _read_scale(self) -> _State | None:
+        """Return None if the deployment lacks the ConfigMap or the rights. They may be added at any time."""
+        if self._core is None:
+            return None
+        namespace, scale = self._namespace, None
         try:
-            return self._apps.read_namespaced_stateful_set(
-                self._name, self._namespace, _request_timeout=_TIMEOUT_SECONDS
+            scale = self._apps.read_namespaced_stateful_set_scale(
+                self._name, namespace, _request_timeout=_TIMEOUT_SECONDS
             )
+            kept = self._core.read_namespaced_config_map(self._config_map, namespace, _request_timeout=_TIMEOUT_SECONDS)
         except Exception as error:
-            raise self._failure(error) from error
+            status = getattr(error, "status", None)
+            if status == HTTPStatus.FORBIDDEN or (status == HTTPStatus.NOT_FOUND and scale is not None):
+                return None
+            raise
+        # The subresource omits a value of 0.
+        return _State(scale.spec.replicas or 0, scale.metadata.resource_version, kept.data or {}, has_config_map=True)
 
-    def _set(self, found: StatefulSet, replicas: int, annotations: Mapping[str, str]) -> None:
-        """Change the number, unless somebody has changed anything since ``found`` was read."""
-        metadata = found.metadata
-        patch: list[Mapping[str, object]] = [
-            {"op": "test", "path": "/metadata/resourceVersion", "value": metadata.resource_version},
-            {"op": "add", "path": "/metadata/annotations", "value": {**(metadata.annotations or {}), **annotations}},
-            {"op": "add", "path": "/spec/replicas", "value": replicas},
-        ]
+    def _read_stateful_set(self) -> _State:
+        found = self._apps.read_namespaced_stateful_set(self._name, self._namespace, _request_timeout=_TIMEOUT_SECONDS)
+        replicas = 1 if found.spec.replicas is None else found.spec.replicas
+        return _State(replicas, found.metadata.resource_version, found.metadata.annotations or {}, has_config_map=False)
+
+    def _set(self, found: _State, replicas: int, records: Mapping[str, str]) -> None:
+        """Set the number of pods and add ``records``. This fails if the number has changed since ``found``."""
+        name, namespace, merged = self._name, self._namespace, {**found.records, **records}
+        scale = _put("/spec/replicas", replicas)
+        with self._api_errors():
+            if self._core is None or not found.has_config_map:
+                unchanged = _test("/metadata/resourceVersion", found.version)
+                patch = [unchanged, _put("/metadata/annotations", merged), scale]
+                self._apps.patch_namespaced_stateful_set(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
+                return
+            # The record goes first: it has no effect without the pod, whereas a pod without it might be removed again.
+            if records:
+                self._core.patch_namespaced_config_map(
+                    self._config_map, namespace, [_put("/data", merged)], _request_timeout=_TIMEOUT_SECONDS
+                )
+            # The version also changes with each pod's status, so only the number is compared.
+            patch = [_test("/spec/replicas", found.replicas or None), scale]
+            self._apps.patch_namespaced_stateful_set_scale(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
+
+    @contextmanager
+    def _api_errors(self) -> Generator[None]:
+        """Turn the client's exceptions, which come from several libraries, into a KubernetesError."""
         try:
-            self._apps.patch_namespaced_stateful_set(
-                self._name, self._namespace, patch, _request_timeout=_TIMEOUT_SECONDS
-            )
+            yield
         except Exception as error:
-            raise self._failure(error) from error
+            reason = getattr(error, "reason", None) or error
+            is_forbidden = getattr(error, "status", None) == HTTPStatus.FORBIDDEN
+            fix = "; apply kubernetes/autoscale.yaml for the role and the ConfigMap" if is_forbidden else ""
+            raise KubernetesError(f"StatefulSet {self._name} in {self._namespace}: {reason}{fix}") from error
 
-    def _failure(self, error: Exception) -> KubernetesError:
-        """Say what its client, whose exceptions are of several libraries, has raised."""
-        reason = getattr(error, "reason", None) or error
-        return KubernetesError(f"StatefulSet {self._name} in {self._namespace}: {reason}")
+
+def _test(path: str, value: object) -> Mapping[str, object]:
+    return {"op": "test", "path": path, "value": value}
+
+
+def _put(path: str, value: object) -> Mapping[str, object]:
+    return {"op": "add", "path": path, "value": value}
 
 
 def _asked(name: str, view: View) -> str:
     return f"{name} {sum(member.name == name for member in view.members)}"
 
 
-def _is_awaited(found: StatefulSet, name: str, view: View) -> bool:
-    """Say whether the pod was asked for and has not been a member since."""
-    return (found.metadata.annotations or {}).get(_ASKED) == _asked(name, view)
+def _is_awaited(found: _State, name: str, view: View) -> bool:
+    """Say whether the pod was requested and has not been a member since."""
+    return found.records.get(_ASKED) == _asked(name, view)
