@@ -81,4 +81,9 @@ spec:
             - { name: keys, mountPath: /keys, readOnly: true }
       volumes:
         - name: keys
-          secret: { secretName: kvbus-keys, optional: true, defaultMode: 0400 }
+          secret:
+            secretName: kvbus-keys
+            optional: true
+            defaultMode: 0400
+            # Decommissioning a node needs the admin role. The nodes' cluster.key stays out of this pod.
+            items: [{ key: admin.key, path: admin.key }]

@@ -112,3 +112,8 @@ def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
     config = load_config(Path("/dev/null"), environment(container) | {"KVBUS_NODE__NAME": "kvbus-0"})
     assert config.client_domain == "data.svc"
     assert of_kind("Service")["spec"]["publishNotReadyAddresses"] is True
+
+
+def test_the_autoscaler_mounts_no_credentials_but_its_own() -> None:
+    (volume,) = of_kind("Deployment")["spec"]["template"]["spec"]["volumes"]
+    assert volume["secret"].get("items") == [{"key": "admin.key", "path": "admin.key"}]
