@@ -8,9 +8,12 @@ from __future__ import annotations
 import json
 from contextlib import ExitStack
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
+from kvbus.autoscale.controller import Controller
+from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
 from tests.live.kubernetes_api import control_plane, wait_until
@@ -195,3 +198,17 @@ def test_a_missing_statefulset_is_not_reported_as_a_missing_right(namespace, pro
     namespace.kubectl("apply", "--filename", f"{CURRENT}/autoscale.yaml")
     with pytest.raises(KubernetesError, match="Not Found"):
         provider().new_name(seen())
+
+
+def test_the_autoscaler_restores_the_members_that_kubectl_apply_has_stopped(namespace, provider):
+    namespace.apply(CURRENT)
+    namespace.scale(6)
+    claims = namespace.claims()
+    namespace.apply(CURRENT)
+    namespace.wait_for_pods(3)
+    view = View(members=tuple(Member(name=f"kvbus-{n}", status="up" if n < 3 else "down") for n in range(6)))
+    cluster = SimpleNamespace(look=lambda: view)
+    Controller(Rules(min=3, max=6), cluster, provider(), clock=lambda: 0.0, tell=print).turn()
+    assert namespace.replicas == 6
+    namespace.wait_for_pods(6)
+    assert namespace.claims() == claims

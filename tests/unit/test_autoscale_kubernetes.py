@@ -85,3 +85,22 @@ def test_what_somebody_else_has_changed_meanwhile_stays(server: FakeKubernetes) 
 def test_a_statefulset_that_is_not_there_is_named(server: FakeKubernetes) -> None:
     with pytest.raises(KubernetesError, match="StatefulSet other in data: Not Found"):
         provider(server, "other").new_name(seen())
+
+
+def test_members_that_were_scaled_away_get_their_pods_back(server: FakeKubernetes) -> None:
+    pods, view = provider(server), seen(6, count=7)
+    assert pods.starting(view) == ["kvbus-4", "kvbus-5"]
+    pods.add("kvbus-5", view)
+    pods.add("kvbus-4", view)
+    assert (server.replicas, pods.starting(view)) == (6, [])
+    assert pods.left(seen(5, 6, count=7)) == ["kvbus-5"]
+
+
+def test_members_outside_the_statefulset_get_no_pod(server: FakeKubernetes) -> None:
+    others = (Member(name=name) for name in ("db-9", "kvbus-east-9", "kvbus-09", "9"))
+    assert provider(server).starting(View(members=(*seen().members, *others))) == []
+
+
+def test_a_statefulset_that_was_scaled_to_zero_stays_stopped(server: FakeKubernetes) -> None:
+    server.apply([{"op": "add", "path": "/spec/replicas", "value": 0}])
+    assert provider(server).starting(seen()) == []

@@ -10,6 +10,7 @@ keeps the record in an annotation.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
@@ -132,17 +133,20 @@ class KubernetesProvider:
         return self._pod(self._read().replicas)
 
     def add(self, name: str, view: View) -> None:
-        """Add the pod, unless it exists."""
+        """Add the pod, unless it exists. Members that have no pod get theirs back first."""
         found = self._read()
-        if name == self._pod(found.replicas):
+        if stopped := self._stopped_members(found, view):
+            self._set(found, max(stopped) + 1, {})
+        elif name == self._pod(found.replicas):
             self._set(found, found.replicas + 1, {_ASKED: _asked(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the pods that never were members, and the one that was requested."""
+        """Name the pods that never were members, the one that was requested, and members that have no pod."""
         found = self._read()
         pods = [self._pod(number) for number in range(found.replicas)]
         members = {member.name for member in view.members}
-        return [name for name in pods if name not in members or _is_awaited(found, name, view)]
+        joining = [name for name in pods if name not in members or _is_awaited(found, name, view)]
+        return [*joining, *map(self._pod, self._stopped_members(found, view))]
 
     def leaver(self, view: View, keep: int) -> str:
         """Return the last pod, because Kubernetes removes no other one."""
@@ -162,6 +166,11 @@ class KubernetesProvider:
 
     def _pod(self, number: int) -> str:
         return f"{self._name}-{number}"
+
+    def _stopped_members(self, found: _State, view: View) -> list[int]:
+        """Return the ordinals of members whose pods somebody has scaled away. Scaling to 0 is a deliberate stop."""
+        matches = [re.fullmatch(rf"{re.escape(self._name)}-([1-9][0-9]*)", member.name) for member in view.living]
+        return [int(match[1]) for match in matches if match and 0 < found.replicas <= int(match[1])]
 
     def _read(self) -> _State:
         with self._api_errors():
