@@ -15,7 +15,7 @@ from kvbus.core.topology.document import Document
 from kvbus.core.topology.paxos import Kept
 from kvbus.identity import IdentityFile, do_not_wait
 from kvbus.ports.disk import HeldDisk
-from kvbus.topology_file import TopologyFile
+from kvbus.topology_file import Reserve, TopologyFile
 from kvbus.wire.handshake import Handshake
 
 Join = Callable[[Sequence[str], str], tuple[Document, str]]
@@ -65,6 +65,8 @@ class DataDirectory:
             )
             self.config = config.under(restored)
             self.topology.renew(restored)
+        self._reserve = Reserve(disk)
+        self._reserve.fill(self.kept.document)
         if voter:
             self.kept = self.kept if self.identity.copy_of else replace(self.kept, voter=voter)
             self.save_topology(self.kept)
@@ -72,12 +74,17 @@ class DataDirectory:
     def save_topology(self, kept: Kept) -> bool:
         """Write down a topology document, or a vote; False if that cannot be done."""
         try:
-            self._note_document(kept.document)
-            self._topology_file.save(kept)
+            self._reserve.write(lambda: self._write_topology(kept))
         except OSError as error:
             self._log("topology_not_written", {"reason": str(error)})
             return False
+        finally:
+            self._reserve.fill(kept.document)
         return True
+
+    def _write_topology(self, kept: Kept) -> None:
+        self._note_document(kept.document)
+        self._topology_file.save(kept)
 
     def _note_document(self, document: Document) -> None:
         """Keep earlier versions from opening the directory, and note new keyspaces' modes before there are data."""

@@ -2,12 +2,18 @@
 
 Without the file it is epoch 1, which follows from the configuration. The file is one JSON object, replaced in one
 durable step; the documents in it have check sums of their own.
+
+``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
+written, so without the reserve a node with a full disk could not even be decommissioned.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import closing, suppress
+from errno import EDQUOT, ENOSPC
+from random import Random
 from typing import cast
 from uuid import uuid4
 
@@ -18,6 +24,10 @@ from kvbus.ports.disk import HeldDisk
 
 _PATH = "topology.json"
 _FORMAT = 1
+_RESERVE_PATH = "topology.reserve"
+_RESERVE_STEP_BYTES = 64 << 10
+_RESERVED_DOCUMENTS = 4
+"""The file holds up to two documents, and rebalancing makes each of them larger."""
 
 
 class TopologyFile:
@@ -89,6 +99,43 @@ class TopologyFile:
         }
         self._disk.replace(_PATH, json.dumps(fields).encode())
         self._kept = kept
+
+
+class Reserve:
+    """Disk space that is released only to write the topology on a full disk."""
+
+    def __init__(self, disk: HeldDisk) -> None:
+        self._disk = disk
+
+    def fill(self, document: Document) -> None:
+        """Reserve enough space to replace a file that holds ``document``, or as much as the disk has."""
+        steps = _RESERVED_DOCUMENTS * len(document.encode()) // _RESERVE_STEP_BYTES + 1
+        size_bytes = steps * _RESERVE_STEP_BYTES
+        # A reserve that is too small does no harm until a write needs it, and that write reports the full disk.
+        with suppress(OSError):
+            if _RESERVE_PATH in self._disk.list():
+                with closing(self._disk.open(_RESERVE_PATH)) as present:
+                    if present.size >= size_bytes:
+                        return
+                self._disk.remove(_RESERVE_PATH)
+            with closing(self._disk.create(_RESERVE_PATH)) as file:
+                # A compressing file system would allocate no space for zeros.
+                file.append(Random(0).randbytes(size_bytes))
+                file.sync()
+
+    def write(self, write: Callable[[], object]) -> None:
+        """Call ``write``. If the disk is full, release the reserved space and call it again.
+
+        Raises:
+            OSError: the disk is failing, or it is full even without the reserve.
+        """
+        try:
+            write()
+        except OSError as error:
+            if error.errno not in (ENOSPC, EDQUOT) or _RESERVE_PATH not in self._disk.list():
+                raise
+            self._disk.remove(_RESERVE_PATH)
+            write()
 
 
 def document_in(data: bytes) -> Document:

@@ -4,7 +4,7 @@ import pytest
 
 from kvbus.sim.world import World
 from tests.sim.test_lost_members import changed_before, order
-from tests.sim.test_members import ask, refusal, world_of
+from tests.sim.test_members import ask, end_moves, missing, refusal, world_of, write
 
 
 def leave_no_room(world: World, name: str) -> None:
@@ -40,3 +40,18 @@ def test_a_majority_of_full_disks_changes_nothing_and_the_error_names_them():
     assert code == "no_quorum"
     assert "n1, n3 could not write topology.json" in message
     assert world.topology.state.keyspaces == ()
+
+
+@pytest.mark.parametrize("is_first_change", [False, True])
+def test_a_member_with_a_full_disk_can_be_decommissioned(is_first_change):
+    world = world_of(4, 1) if is_first_change else changed_before(4, 1)
+    write(world, "n2", b"2")
+    disk = world.processes["n1"].disk
+    disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
+    order(world, "n2", "leave", name="n1")
+    world.timeline.run(60, until=lambda: not world.is_moving())
+    assert not world.is_moving()
+    assert missing(world, "n2", b"2") == []
+    disk.capacity_bytes = None
+    end_moves(world)
+    assert world.members() == ["n2", "n3", "n4"]

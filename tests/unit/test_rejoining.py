@@ -87,7 +87,14 @@ def test_a_former_member_joins_as_a_new_node(tmp_path, start, stored, current):
     directory = start(current)
     assert directory.identity.node_id != old_id
     assert directory.topology.index["d"] == 4
-    assert {path.name for path in tmp_path.iterdir()} == {"LOCK", "STAMP", "lost+found", "node.json", "topology.json"}
+    assert {path.name for path in tmp_path.iterdir()} == {
+        "LOCK",
+        "STAMP",
+        "lost+found",
+        "node.json",
+        "topology.json",
+        "topology.reserve",
+    }
 
 
 @pytest.mark.parametrize(
