@@ -16,10 +16,12 @@ _RECORDS = 200
 
 
 class Expiry:
-    """``heads`` returns what the engine keys of a group's records begin with."""
+    """``heads`` returns the key prefixes of a group's records; ``on_corrupt`` receives a group that is unreadable."""
 
-    def __init__(self, engine: Engine, heads: Callable[[int], Sequence[bytes]]) -> None:
-        self._engine, self._heads = engine, heads
+    def __init__(
+        self, engine: Engine, heads: Callable[[int], Sequence[bytes]], on_corrupt: Callable[[int], object]
+    ) -> None:
+        self._engine, self._heads, self._on_corrupt = engine, heads, on_corrupt
         # When the next record of a group that is led here expires (ms since 1970); absent: not looked at yet.
         self._next: dict[int, float] = {}
         # What is being looked through: the group, and where in each keyspace to go on.
@@ -53,6 +55,7 @@ class Expiry:
             records = list(islice(self._engine.scan(start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
             # What has expired there is left to the next leader.
+            self._on_corrupt(group)
             records = []
         for key, record in records:
             if not record:

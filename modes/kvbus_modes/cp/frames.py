@@ -24,6 +24,8 @@ CARRIED = 0x28
 INCREMENT = 0x29
 READ_INDEX = 0x2A
 READ_INDEX_ANSWER = 0x2B
+REBUILD_REQUEST = 0x2E
+REBUILD_GRANT = 0x2F
 
 KNOWS_READ_INDEX = 1
 """A flag of RAFT, BEATS and BEAT_ANSWERS; earlier versions neither set nor mind it."""

@@ -170,6 +170,8 @@ class LocalReads:
         try:
             records = self._replicas.engine.multi_get(gets.keys)
         except CorruptionError:
+            for number in gets.groups:
+                self._replicas.corrupt.suspect(number)
             self._hand_back(gets.columns, gets.begun, now, out)
             return
         found = [read_record(record, gets.wall_ms) for record in records]

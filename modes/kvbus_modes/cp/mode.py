@@ -223,6 +223,8 @@ class CpMode(Mode):
             self._replicas.snapshots.take(peer, head.space, frame[HEAD_BYTES:], self._output, out)
         elif head.kind == frames.SNAPSHOT_ANSWER:
             self._replicas.snapshots.answered(peer, head.space, frame[HEAD_BYTES:], now, out)
+        elif head.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
+            self._replicas.corrupt.take(peer, head, now, out)
         elif head.kind == frames.CARRY:
             asked, give_way = read_ask(frame[HEAD_BYTES:]), partial(self._give_way, now)
             self._replicas.moving.giving.answer(peer, head.space, asked, give_way, now, out)
@@ -314,7 +316,10 @@ class CpMode(Mode):
             return None
         self._replicas.apply(group, now, self._output, out)
         answers, _ = read_here(self._context.engine, asked, self._replicas.wall_ms)
-        return None if isinstance(answers[0], Corrupt) else answers
+        if isinstance(answers[0], Corrupt):
+            self._replicas.corrupt.suspect(asked.group)
+            return None
+        return answers
 
     def _ask(self, asked: Asked, reply: Reply, now: float, out: Effects) -> None:
         self._requests.begin(asked, reply, now, self._output, out, from_peer=False)

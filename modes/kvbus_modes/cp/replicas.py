@@ -24,6 +24,7 @@ from kvbus.wire.raft_frames import (
 )
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.calls import MODE
+from kvbus_modes.cp.corrupt_replicas import CorruptReplicas
 from kvbus_modes.cp.counters import MOST_KEY_BYTES, Receipts
 from kvbus_modes.cp.entries import Applied, Outcome, apply, deletion, removal
 from kvbus_modes.cp.expiry import Expiry
@@ -76,7 +77,8 @@ class Replicas:
         # When moves and the removal of what has expired go on; while there are none, with the next look.
         self.chores_at, self._is_moves_turn = inf, False
         self.wall_ms = 0
-        self._expiry = Expiry(context.engine, self.snapshots.heads)
+        self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.heads)
+        self._expiry = Expiry(context.engine, self.snapshots.heads, self.corrupt.suspect)
         self._receipts = Receipts(context.engine, self.snapshots.heads)
         # Those whose committed entries this node cannot apply.
         self._held_up: dict[int, None] = {}
@@ -162,7 +164,11 @@ class Replicas:
             self.moving.look(now, output, out)
         if not (self._is_moves_turn and are_both_due):
             self._remove_expired(now, output)
-        self.chores_at = now + _CHORES_SECONDS if self._expiry.is_looking or self.moving.is_busy else inf
+        for number in self.corrupt.poll(now, output, out):
+            self._held_up.pop(number, None)
+            self.changed(number)
+        is_busy = self._expiry.is_looking or self.moving.is_busy or self.corrupt.is_scanning
+        self.chores_at = now + _CHORES_SECONDS if is_busy else inf
         self.chores_at = min(self.chores_at, self.moving.taking.due_at())
 
     def _look_again(self, now: float, due_at: float) -> None:
@@ -237,8 +243,13 @@ class Replicas:
             return False
         if not message.previous_index:
             try:
+                if not group.log.applied and message.term >= group.log.term:
+                    # The log is replayed from its start, which must not happen on top of old records.
+                    self.snapshots.drop(group.number)
                 self.snapshots.make_way(group, message.term)
-            except (ReadOnly, CorruptionError):
+            except (ReadOnly, CorruptionError) as error:
+                if isinstance(error, CorruptionError):
+                    self.corrupt.suspect(group.number)
                 return False
         return True
 
@@ -277,7 +288,9 @@ class Replicas:
             return
         try:
             applied = self._store(number, group.log, group.applicable)
-        except (ReadOnly, CorruptionError):
+        except (ReadOnly, CorruptionError) as error:
+            if isinstance(error, CorruptionError):
+                self.corrupt.suspect(number)
             # The group's next tick has it tried again.
             self._held_up[number] = None
             self.leaderships.give_way(number, now, output)

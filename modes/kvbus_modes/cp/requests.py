@@ -129,10 +129,7 @@ class Requests:
             return
         number, group = request.asked.group, self._replicas.groups[request.asked.group]
         answers, expired = read_here(self._replicas.engine, request.asked, self._replicas.wall_ms)
-        if isinstance(answers[0], Corrupt) and (
-            self._replicas.leaderships.give_way(number, now, output) or not group.takes_proposals(now)
-        ):
-            # The next leader has sound data, as far as this one knows.
+        if isinstance(answers[0], Corrupt) and self._yields_to_intact_replica(group, now, output):
             request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
             return
         if expired and group.takes_proposals(now):
@@ -143,6 +140,11 @@ class Requests:
                 self._proposed[number][index] = Proposal(group.log.term, [request])
                 return
         self._settle(request, answers, group.log.term, now, out)
+
+    def _yields_to_intact_replica(self, group: Group, now: float, output: Output) -> bool:
+        """Report that a read met corruption, and return whether another replica is about to lead the group."""
+        self._replicas.corrupt.suspect(group.number)
+        return self._replicas.leaderships.give_way(group.number, now, output) or not group.takes_proposals(now)
 
     def lost_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
         """Look for another leader for reads that this node cannot answer any more."""
@@ -262,8 +264,10 @@ class Requests:
             entries, proposals = proposed(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
             first = group.propose(entries, output)
         except CorruptionError as error:
-            for request in requests:
-                self._fail(request, Corrupt(str(error)), now, out)
+            # Nothing was written, so the requests can keep waiting for the next leader.
+            if not self._yields_to_intact_replica(group, now, output):
+                for request in requests:
+                    self._fail(request, Corrupt(str(error)), now, out)
             return
         except ReadOnly as error:
             # Nothing was written, and another member may have room.

@@ -1,0 +1,183 @@
+"""Repair of CP replicas with corrupt tables: the replica is discarded, and the leader rebuilds it.
+
+1. A read that meets corruption makes its Raft group a suspect. A scan of the group's data confirms or clears that.
+2. A corrupt leader hands over its leadership. A corrupt follower sends the leader REBUILD_REQUEST every second.
+3. The leader scans its own data. It sends REBUILD_GRANT if they are intact and all other members are up-to-date voters.
+4. The follower becomes a learner and drops its data. Raft then sends it the log or a snapshot.
+
+Invariant: a replica is discarded only when an intact one exists, and only one replica of a group at a time. If all
+replicas are corrupt, each keeps the records that it can still read.
+
+Source: PEER_PROTOCOL.md, "CP frames".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from math import inf
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.messages import Output
+from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus.core.tick import Effects
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.cp import frames
+
+_SCANNED_RECORDS = 512
+"""How many records one turn reads; that takes about two milliseconds."""
+_RETRY_SECONDS = 1.0
+_GRANT_SECONDS = 5.0
+"""How long a follower may act on a grant. The leader waits twice as long before it gives another follower one."""
+_REMEMBER_SECONDS = 30.0
+"""How long a leader relies on a scan of its own data, and on a follower's report of corruption."""
+
+
+@dataclass(slots=True)
+class _Health:
+    """What this node knows about the replicas of one group. Times are in monotonic seconds."""
+
+    is_corrupt: bool = False
+    intact_at: float = -inf
+    retry_at: float = -inf
+    # As a follower: until when this replica may be discarded.
+    discard_until: float = -inf
+    # As a leader: when each follower last reported corruption, and the last grant.
+    reported_at: dict[NodeIndex, float] = field(default_factory=dict[NodeIndex, float])
+    granted_to: NodeIndex | None = None
+    granted_at: float = -inf
+
+
+class CorruptReplicas:
+    """Finds and repairs the corrupt ones among ``groups``; ``heads`` returns the key prefixes of a group's records."""
+
+    def __init__(
+        self, context: ModeContext, groups: Mapping[int, Group], heads: Callable[[int], Sequence[bytes]]
+    ) -> None:
+        self._engine, self._topology, self._links = context.engine, context.topology, context.links
+        self._groups, self._heads = groups, heads
+        self._health: dict[int, _Health] = {}
+        # By group, the key at which the scan continues in each partition that it has not finished.
+        self._scans: dict[int, list[bytes]] = {}
+
+    @property
+    def is_scanning(self) -> bool:
+        """Whether :meth:`poll` has more records to read."""
+        return bool(self._scans)
+
+    def suspect(self, number: int) -> None:
+        """Schedule a scan of a group in which a read may have met corruption."""
+        if not self._health.setdefault(number, _Health()).is_corrupt and number not in self._scans:
+            self._health[number].intact_at = -inf
+            self._scans[number] = list(self._heads(number))
+
+    def poll(self, now: float, output: Output, out: Effects) -> list[int]:
+        """Do one turn of scanning and repair, and return the groups whose replicas it has discarded."""
+        for number, replica in self._groups.items():
+            # A snapshot cannot be installed over corrupt data, which therefore may be why it is unfinished.
+            if not replica.log.is_whole and now >= self._health.get(number, _Health()).intact_at + _REMEMBER_SECONDS:
+                self.suspect(number)
+        if self._scans:
+            self._scan(next(iter(self._scans)), now, out)
+        discarded: list[int] = []
+        for number, health in list(self._health.items()):
+            group = self._groups.get(number)
+            if group is None:
+                del self._health[number]
+                self._scans.pop(number, None)
+            elif not health.is_corrupt:
+                continue
+            elif now < health.discard_until and group.lead is None:
+                if self._discard(group, now, output, out):
+                    del self._health[number]
+                    discarded.append(number)
+            elif now >= health.retry_at:
+                health.retry_at = now + _RETRY_SECONDS
+                self._seek_repair(group, health, now, output, out)
+        return discarded
+
+    def take(self, peer: NodeIndex, head: Head, now: float, out: Effects) -> None:
+        """Handle a REBUILD_REQUEST or a REBUILD_GRANT; one from another term or topology is ignored."""
+        group = self._groups.get(head.space)
+        if group is None or (head.batch, head.epoch) != (group.log.term, self._topology.epoch):
+            return
+        health = self._health.setdefault(group.number, _Health())
+        if head.kind == frames.REBUILD_REQUEST:
+            health.reported_at[peer] = now
+            self._consider_grant(group, health, peer, now, out)
+        elif health.is_corrupt and peer == group.leader:
+            health.discard_until = now + _GRANT_SECONDS
+
+    def _scan(self, number: int, now: float, out: Effects) -> None:
+        starts, health = self._scans[number], self._health[number]
+        if not starts:
+            del self._scans[number]
+            health.intact_at = now
+            return
+        start = starts.pop()
+        try:
+            records = list(islice(self._engine.scan(start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL), _SCANNED_RECORDS))
+        except CorruptionError as error:
+            del self._scans[number]
+            health.is_corrupt = True
+            out.trace("damaged", reason=str(error))
+            return
+        if len(records) == _SCANNED_RECORDS:
+            starts.append(records[-1][0] + b"\0")
+
+    def _seek_repair(self, group: Group, health: _Health, now: float, output: Output, out: Effects) -> None:
+        if group.lead is None:
+            if group.leader is not None:
+                self._send(group.leader, frames.REBUILD_REQUEST, group, out)
+            return
+        # Corrupt followers need a moment to report to a new leader. Without it they would pass the leadership around.
+        if now < group.lead.since + 2 * _RETRY_SECONDS:
+            return
+        responsive = self._links.responsive(now)
+        for peer in self._topology.raft_owners[group.number]:
+            is_suspect = now < health.reported_at.get(peer, -inf) + _REMEMBER_SECONDS
+            if peer != group.me and responsive >> peer & 1 and not is_suspect and group.hand_over(peer, now, output):
+                return
+
+    def _consider_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
+        lead = group.lead
+        # A witness has no data to rebuild a replica from.
+        if lead is None or peer not in lead.followers or self._topology.witnesses >> group.me & 1:
+            return
+        responsive = self._links.responsive(now)
+        others = [other for other in lead.followers if other != peer]
+        if group.log.learner or not all(responsive >> other & 1 and lead.is_close(other) for other in others):
+            return
+        if now >= health.intact_at + _REMEMBER_SECONDS:
+            self.suspect(group.number)
+        elif peer == health.granted_to or now >= health.granted_at + 2 * _GRANT_SECONDS:
+            health.granted_to, health.granted_at = peer, now
+            self._send(peer, frames.REBUILD_GRANT, group, out)
+
+    def _discard(self, group: Group, now: float, output: Output, out: Effects) -> bool:
+        """Make the replica a learner without data, and return whether that was possible now."""
+        engine, log = self._engine, group.log
+        # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
+        if engine.read_only or engine.applied_lsn > engine.durable_lsn:
+            return False
+        out.commit = True
+        try:
+            log.lose_votes()
+            # An unfinished snapshot marks the data as incomplete, also for a restart in the middle of the drops.
+            log.begin_snapshot(log.last, log.term_at(log.last))
+            for head in self._heads(group.number):
+                # The ranges leave no gap, so that the engine can remove a table whose partitions are all dropped.
+                engine.drop_range(head, (int.from_bytes(head, "big") + 1).to_bytes(len(head), "big"))
+        except ReadOnly:
+            group.append_failed(now, output)
+            return False
+        group.commit = 0
+        out.trace("corrupt_replica_discarded", group=group.number)
+        return True
+
+    def _send(self, peer: NodeIndex, kind: int, group: Group, out: Effects) -> None:
+        out.send_peer(peer, pack_head(kind, space=group.number, batch=group.log.term, epoch=self._topology.epoch))
