@@ -64,7 +64,7 @@ def leave(
         bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. NAME may be n3,n4.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --lost: also where CP keyspaces may lose acknowledged writes.")
+        bool, typer.Option("--force", help="With --lost: even if acknowledged writes may be lost.")
     ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import Keyspace
@@ -73,6 +73,20 @@ class ModeContext:
     """Returns False while a newer topology may exist. A mode must not end a rebuild until it returns True."""
 
 
+class ReplicaState(NamedTuple):
+    """A voting Raft replica, as it is reported before a force-removal.
+
+    ``has_data`` is 0 for a witness, during a snapshot transfer and beside a corrupt table. ``caught_up`` is 0 except at
+    a leader that has committed in its term. There it has a bit for each voter that has every committed entry.
+    """
+
+    has_data: int
+    term: int
+    last_term: int
+    last_index: int
+    caught_up: int
+
+
 class Mode(Protocol):
     """One consistency mode on one node; what has a body here is what a mode gets by inheriting."""
 
@@ -104,6 +118,10 @@ class Mode(Protocol):
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return who leads which partition, as far as this node knows; nothing in a mode without leaders."""
+        return {}
+
+    def replica_states(self) -> Mapping[int, ReplicaState]:
+        """Return this node's voting Raft replicas by group. Only the mode ``cp`` is asked."""
         return {}
 
     @property

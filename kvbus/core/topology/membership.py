@@ -20,7 +20,7 @@ from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document, decode_document
-from kvbus.core.topology.giving_up import refuse_loss
+from kvbus.core.topology.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
 from kvbus.core.topology.pace import Pace
 from kvbus.core.topology.paxos import (
     ACCEPT,
@@ -41,7 +41,7 @@ from kvbus.ports.mode import Mode
 
 KNOWN = 0x31
 """The kind of a frame that says which document its sender has."""
-KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, ACCEPT, ACCEPTED))
+KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT))
 """How peer frames begin that are about the topology."""
 _TELL_AGAIN_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
@@ -80,7 +80,9 @@ class Membership:
         # The epoch of the newest document that this node has sent to all members.
         self._announced = topology.epoch
         self._asked: list[tuple[Call, Document | ClientError]] = []
-        self._previews: list[Call] = []
+        self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
+        self._removals: dict[Call, ForceRemoval] = {}
+        self._rng = rng
         self._own_wish = False
         self._progress_at = inf
         self._pace = Pace()
@@ -102,7 +104,13 @@ class Membership:
                 self._tell([peer], out)
         if GOSSIP_JOB in tick.jobs or tick.links:
             self._look(tick.now, out)
+        for removal in self._removals.values():
+            for peer, _ in tick.links:
+                removal.forget(peer)
+            removal.poll(tick.now, send)
+        self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
         self.due = self._paxos.proceed(tick.now, send)
+        self.due = min([self.due, *(removal.poll_at for removal in self._removals.values())])
         self._follow(tick, out)
         if self.due < inf:
             out.wake(self.due)
@@ -113,9 +121,20 @@ class Membership:
                 call.fields = {"epoch": outcome.epoch, "document": outcome.encode()}
                 out.reply(call)
         self._asked.clear()
-        for call in self._previews:
+
+    def _answer_preview(self, call: Call, wish: Callable[[Document], Document | None], out: Effects) -> bool:
+        """Reply with what a change would move, and return False if that cannot be said yet."""
+        try:
+            after = wish(self._paxos.kept.document)
+        except ClientError as error:
+            out.fail(call, error)
+        else:
+            if after is None:
+                return False
+            call.fields = {"moving": changes.moving(after)}
             out.reply(call)
-        self._previews.clear()
+        self._removals.pop(call, None)
+        return True
 
     def ask(self, call: Call, fields: Mapping[str, object], now: float) -> None:
         """Take a client's wish to change the members; it is answered when it holds or cannot be.
@@ -128,28 +147,36 @@ class Membership:
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
             raise Unsupported(f"keyspaces of mode {', '.join(fixed)} cannot move to other nodes yet")
-        if fields.get("lost") is True and fields.get("force") is not True and "cp" in self._modes:
-            refuse_loss(self._topology, wish(self._paxos.kept.document), self._modes["cp"], self._links.reachable())
-        if fields.get("preview") is True:
-            call.fields = {"moving": changes.moving(wish(self._paxos.kept.document))}
-            self._previews.append(call)
-            self.due = now
-            return
         deadline_ms = fields.get("deadline_ms", _DEADLINE_SECONDS * 1000)
         if not isinstance(deadline_ms, int | float) or deadline_ms <= 0:
             raise BadRequest("deadline_ms must be a positive number")
-        if len(self._paxos.changes) >= _MAX_WAITING_CHANGES:
+        if len(self._paxos.changes) + len(self._previews) >= _MAX_WAITING_CHANGES:
             raise Overloaded(
                 f"{_MAX_WAITING_CHANGES} changes already wait at this node; check that a majority is up, then retry",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
-        done = partial(self._done, call)
-        self._paxos.changes.append(Change(wish, done, now + deadline_ms / 1000))
+        deadline, self.due = now + deadline_ms / 1000, now
+        apply: Callable[[Document], Document | None] = wish
+        if fields.get("lost") is True and fields.get("force") is not True:
+            removal = self._removals[call] = ForceRemoval(
+                wish,
+                self._topology,
+                self._links,
+                self._modes,
+                query=self._rng.getrandbits(48),
+                now=now,
+                deadline=deadline,
+            )
+            apply = removal.apply
+        if fields.get("preview") is True:
+            self._previews.append((call, apply))
+            return
+        self._paxos.changes.append(Change(apply, partial(self._done, call), deadline))
         # This node's own wish has no deadline, and may wait for the very member that is to be given up.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
-        self.due = now
 
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
+        self._removals.pop(call, None)
         self._asked.append((call, outcome))
 
     def _take(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
@@ -161,9 +188,16 @@ class Membership:
                 out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.saved.epoch).encode())
             elif frame[0] == KNOWN:
                 self._told[peer] = int(json.loads(frame[1:]))
+            elif frame[0] == QUERY:
+                self._send(out, peer, own_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:]))))
+            elif frame[0] == REPORT:
+                query, report = decode_report(frame)
+                for removal in self._removals.values():
+                    if removal.query == query:
+                        removal.take(peer, report, now)
             else:
                 self._paxos.take(peer, frame, now, partial(self._send, out))
-        except (ValueError, TypeError, PeerProtocolError) as error:
+        except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
 

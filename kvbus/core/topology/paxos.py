@@ -65,10 +65,12 @@ class Kept:
 class Change(NamedTuple):
     """A wish: ``apply`` returns the next document, or the one it was given once nothing is left to change.
 
+    ``apply`` returns None while it cannot decide yet. Later changes wait behind it.
+
     ``done`` is called once, with the document in which it holds or with what stands against it.
     """
 
-    apply: Callable[[Document], Document]
+    apply: Callable[[Document], Document | None]
     done: Callable[[Document | ClientError], object]
     deadline: float = inf
 
@@ -103,6 +105,7 @@ class Paxos:
         # The change for which the current round began, and the change whose result voters may have accepted.
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
+        self._proposed_under = 0
         # What this node says to itself.
         self._own: deque[bytes] = deque()
 
@@ -139,7 +142,7 @@ class Paxos:
         if now >= self._again_at:
             self._phase = _IDLE
             if self._wanted() is None:
-                return inf
+                return min((change.deadline for change in self.changes), default=inf)
             self._ballot = (max(self._ballot[0], self.kept.promised[0]) + 1, self._me)
             self._found, self._again_at = (NO_BALLOT, None), now + _ANSWER_SECONDS
             self._prepared_for = self.changes[0]
@@ -204,12 +207,12 @@ class Paxos:
             return
         if self._proposed is None or self._proposed is self.kept.document:
             self._phase, self._again_at = _IDLE, now
-            if self.changes and self.changes[0] is self._prepared_for:
+            if self._proposed is not None and self.changes[0] is self._prepared_for:
                 # No newer document was decided before this round, so the change is in effect.
                 self._end(self.kept.document)
             return
         if self._found[1] is None:
-            self._proposed_for = self.changes[0]
+            self._proposed_for, self._proposed_under = self.changes[0], self.kept.document.epoch
         self._ask(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
     def _wanted(self) -> Document | None:
@@ -222,7 +225,11 @@ class Paxos:
             try:
                 after = change.apply(document)
             except ClientError as error:
-                self._end(error)
+                if change is self._proposed_for and self._proposed_under == document.epoch:
+                    message = f"voters may have accepted the change, so it may still take place, but now {error}"
+                    self._end(RequestTimeout(message, details={"cause": "no majority"}))
+                else:
+                    self._end(error)
                 continue
             if after is not document or self._needs_confirmation(change):
                 return after

@@ -18,7 +18,7 @@ from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError
-from kvbus.ports.mode import Mode, ModeContext
+from kvbus.ports.mode import Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.calls import MODE, Calls, parts
@@ -134,6 +134,22 @@ class CpMode(Mode):
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return who leads which partition, as far as this node knows."""
         return self._replicas.leaders()
+
+    def replica_states(self) -> Mapping[int, ReplicaState]:
+        """Return this node's voting replicas by group. A learner may have lost entries, so it is omitted."""
+        context, states = self._context, dict[int, ReplicaState]()
+        is_sound = not (context.topology.witnesses >> context.me & 1 or context.engine.stats().get("damaged_tables"))
+        for number, group in self._replicas.groups.items():
+            log, lead, caught_up = group.log, group.lead, 0
+            if lead is not None and group.commit >= lead.start:
+                peers = [
+                    peer for peer, each in lead.followers.items() if each.match >= group.commit and not each.learner
+                ]
+                caught_up = mask_of([context.me, *peers])
+            if not log.learner:
+                has_data = int(is_sound and log.is_whole)
+                states[number] = ReplicaState(has_data, log.term, log.term_at(log.last), log.last, caught_up)
+        return states
 
     def open(self, keyspace: Keyspace) -> None:
         """Serve one more keyspace; its data lie in the groups that there are."""

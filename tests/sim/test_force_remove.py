@@ -1,0 +1,94 @@
+"""Force-removal without ``force`` is accepted only if the remaining members have every acknowledged write."""
+
+from copy import deepcopy
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
+from tests.sim.test_lost_members import changed_before, order
+from tests.sim.test_members import KEYS, ask, end_moves, missing, refusal, write
+
+
+def only_n2_and_n3_have_the_writes(mode: str, nodes: int = 3) -> tuple[World, MemoryDisk]:
+    """Return a cluster in which n1, n2 and n3 are down, and a backup of n2 from before the writes."""
+    world = World(nodes, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=16)
+    world.settle()
+    order(world, "n1", "keyspace", name="first", mode=mode)
+    world.timeline.run(20)
+    world.kill("n2")
+    backup = deepcopy(world.processes["n2"].disk)
+    backup.stamped = "copy"
+    world.start("n2")
+    world.settle()
+    world.kill("n1")
+    world.timeline.run(5)
+    world.client("n2").put_many(dict.fromkeys(KEYS, b"paid"))
+    world.kill("n2")
+    world.kill("n3")
+    # An empty data directory is accepted only some time after the node's last start.
+    world.timeline.run(60)
+    return world, backup
+
+
+@pytest.mark.parametrize("mode", ["cp", "ap"])
+@pytest.mark.parametrize("directory", ["emptied", "restored"])
+@pytest.mark.parametrize("preview", [False, True])
+def test_the_only_member_with_acknowledged_writes_is_not_removed(mode, directory, preview):
+    world, backup = only_n2_and_n3_have_the_writes(mode)
+    world.processes["n2"].disk = MemoryDisk() if directory == "emptied" else backup
+    world.start("n1")
+    world.start("n2")
+    world.timeline.run(5)
+    code, message = refusal(ask(world, "n1", "admin.leave", name="n3", lost=True, preview=preview))
+    assert code == "bad_request"
+    assert "n2" in message
+    assert "--force" in message
+    world.start("n3")
+    world.timeline.run(20)
+    client = world.client("n1")
+    assert [client.get(key).values for key in KEYS] == [[b"paid"]] * len(KEYS)
+
+
+def test_a_member_outside_the_endangered_groups_refuses_too():
+    world, _ = only_n2_and_n3_have_the_writes("cp", nodes=5)
+    assert any(set(row) == {0, 1, 2} for row in world.topology.raft_voters)
+    world.processes["n2"].disk = MemoryDisk()
+    world.start("n1")
+    world.start("n2")
+    world.timeline.run(5)
+    assert "--force" in refusal(ask(world, "n5", "admin.leave", name="n3", lost=True))[1]
+
+
+def test_a_lagging_replica_does_not_prevent_the_removal_if_another_one_has_the_writes():
+    world, _ = only_n2_and_n3_have_the_writes("cp")
+    world.start("n1")
+    world.start("n2")
+    order(world, "n1", "leave", name="n3", lost=True)
+    world.timeline.run(5)
+    client = world.client("n1")
+    assert [client.get(key).values for key in KEYS] == [[b"paid"]] * len(KEYS)
+
+
+def test_a_running_member_can_be_removed():
+    world = changed_before(4, 1)
+    order(world, "n1", "leave", name="n4", lost=True)
+    end_moves(world)
+    assert missing(world, "n1", b"1") == []
+
+
+def test_two_concurrent_removals_are_not_both_accepted_if_together_they_could_lose_writes():
+    world = changed_before(5, 1)
+    write(world, "n1", b"2")
+    first, second, _ = map(world.name_of, world.topology.raft_voters[0])
+    others = [name for name in world.names if name not in (first, second)]
+    clients, replies = [world.open_plain_client(name) for name in others[:2]], []
+    world.timeline.run(1)
+    for client, name in zip(clients, (first, second), strict=True):
+        client.ask({"op": "admin.leave", "name": name, "lost": True}, replies.append, patience=15)
+    # Rebuilding the first member's replicas would make the second removal safe.
+    for process in world.processes.values():
+        process.node.modes["cp"].has_copied = lambda partition: False
+    world.timeline.run(15, until=lambda: len(replies) == 2)
+    assert sorted(reply["ok"] for reply in replies) == [False, True]
