@@ -118,6 +118,10 @@ class AntiEntropy:
         for peer in back:
             if self._shared.get(peer):
                 self._replica.unequal |= 1 << peer
+        for peer in self._hints.pending():
+            if peer not in self._shared:
+                # The peer was removed from the cluster and will never collect its hints.
+                self._hints.take(peer)
         # One that took no more bytes for a while has missed something, too, though its link stayed up.
         for peer in self._shared if is_due else back:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):

@@ -59,6 +59,7 @@ class Moving:
         lacks = self._ownership.lacks
         # A copy that is not to stay here is removed.
         self._lists = {each: self._lists.get(each, {}) for each in (*lacks, *wanted(self._topology.state, self._me))}
+        self.copied.intersection_update(self._lists)
         self._heard = {partition: self._heard.get(partition, set()) for partition in lacks}
         for partition in list(lacks):
             self._end_if_heard(partition)

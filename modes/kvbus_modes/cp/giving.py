@@ -113,9 +113,15 @@ class Giving:
             copied = group.log.copied_up_to
             group.log.copied_up_to = {peer: index for peer, index in copied.items() if (number, peer) in coming}
         for number in list(self.stopped):
-            if number not in moves:
+            if number not in moves or moves[number].giver != self._me:
                 del self.stopped[number]
                 self.left_over[number] = None
+
+    def close_idle_snapshot(self, now: float) -> None:
+        """Close a snapshot whose target has stopped asking, because it keeps obsolete tables on the disk."""
+        if self._sending is not None and now >= self._sending[2].sent_at + _PATIENCE_SECONDS:
+            self._sending[2].close()
+            self._sending = None
 
     def append_failed(self) -> None:
         """Go on from what the disk has: what was removed last is there again."""

@@ -107,6 +107,7 @@ class Moving:
         was_full = bool(self.giving.left_over)
         for number in self.taking.look(self._sources(), now, out):
             self._begin(number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now)
+        self.giving.close_idle_snapshot(now)
         self.giving.remove_some(out)
         if was_full and not self.giving.left_over:
             self.follow(now, output)

@@ -76,9 +76,11 @@ class Sending:
         return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
 
     def is_over(self) -> bool:
-        """Say whether it is of no use any more: another one leads, or the follower has all of it."""
+        """Return whether the snapshot is obsolete: another node leads, or the follower has it or was removed."""
         lead = self.group.lead
-        return lead is None or lead.term != self.place.term or lead.followers[self.peer].match >= self.place.last
+        if lead is None or lead.term != self.place.term or self.peer not in lead.followers:
+            return True
+        return lead.followers[self.peer].match >= self.place.last
 
     def close(self) -> None:
         """Let go of the engine's files."""
