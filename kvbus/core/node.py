@@ -121,7 +121,7 @@ class Node:
             self.links.left()
         for reason in tick.fences:
             self.links.fenced(reason)
-        if tick.links or tick.is_filling:
+        if tick.links or tick.reached_by or tick.is_filling:
             self._readiness.take(tick)
         is_about_members = bool(tick.links or tick.jobs)
         heard: NodeIndex | None = None
@@ -151,6 +151,8 @@ class Node:
             self._begin_held(self._held, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or bool(self.links.rejected_reason), out)
+        if not (self._readiness.is_address_confirmed or self.starting):
+            self._readiness.confirm_address(tick.now)
         out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
         if out.filled:
             self._readiness.is_rebuilding = False
@@ -221,6 +223,11 @@ class Node:
         if self.lacks_data():
             reasons["rebuilding"] = (
                 "the node's replicas are incomplete; if this lasts, start or force-remove the members that are down"
+            )
+        if peers := self._readiness.not_reached_by():
+            reasons["not_reached"] = (
+                f"{', '.join(self.topology.names(peers))} cannot connect to this node yet; if this lasts, check that "
+                "its advertised peer address leads here"
             )
         return reasons
 

@@ -1,17 +1,25 @@
-"""Readiness: what a node has learned from its peers about its own topology and data directory.
+"""Readiness: what a node has learned from its peers about its own topology, data directory and address.
 
 A node with an emptied or restored data directory starts with an old topology document, or with none. The keyspaces and
 partitions in that document may be only a part of what the node held. The rebuild therefore ends only when the node
 knows that its document is current and every mode has rebuilt its replicas under that document.
+
+A node that restarts at a new address can connect to its peers before they can connect to it. Each node sends only over
+its own connections, so the node is of no use to a quorum until then.
 """
 
 from __future__ import annotations
+
+from math import inf
 
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
+
+_REACH_SECONDS = 60.0
+"""How long a node that one peer has reached waits for the others. Kubernetes caches DNS records for up to 30 s."""
 
 
 class Readiness:
@@ -34,6 +42,11 @@ class Readiness:
         self._accepted_by = 0
         # The topology epoch that each peer had when it last accepted this process.
         self._epochs: dict[NodeIndex, int] = {}
+        # The peers that have connected to this process, as bits.
+        self._reached_by = 0
+        self._reach_deadline = inf
+        # Once this is True, a peer that cannot connect is at fault itself, and must not make this node unready.
+        self.is_address_confirmed = False
 
     def take(self, tick: Tick) -> None:
         """Record the handshakes of a tick.
@@ -44,8 +57,19 @@ class Readiness:
         for peer, is_up in tick.links:
             self._accepted_by |= is_up << peer
         self._epochs.update(tick.peer_epochs)
+        self._reached_by |= mask_of(tick.reached_by)
         if tick.is_filling:
             tick.is_filling, self.is_rebuilding = not self.is_rebuilding, True
+
+    def confirm_address(self, now: float) -> None:
+        """Set ``is_address_confirmed`` if the peers have reached this node; call it after the node has started."""
+        self._reach_deadline = min(self._reach_deadline, now + _REACH_SECONDS)
+        is_reached = self._reached_by != 0 and (not self.not_reached_by() or now >= self._reach_deadline)
+        self.is_address_confirmed = is_reached or not self._others()
+
+    def not_reached_by(self) -> int:
+        """Return the peers (bits) that have yet to connect to this node, although its links show that they are up."""
+        return 0 if self.is_address_confirmed else self._others() & self._links.reachable() & ~self._reached_by
 
     def has_current_topology(self) -> bool:
         """Return whether this node can assume that no newer topology document exists.
@@ -53,7 +77,7 @@ class Readiness:
         A node with an intact data directory assumes so unless a connected peer has a newer document. Members that are
         down therefore do not make it unready.
         """
-        others = self._topology.living & ~(1 << self._links.me)
+        others = self._others()
         ahead = others & mask_of([peer for peer, epoch in self._epochs.items() if epoch > self._topology.epoch])
         if self.is_rebuilding:
             return not ahead and self._has_heard_every_majority(others)
@@ -61,6 +85,9 @@ class Readiness:
             # Only a peer can tell whether the node has run since the copy was made.
             return False
         return not ahead & self._links.reachable()
+
+    def _others(self) -> int:
+        return self._topology.living & ~(1 << self._links.me)
 
     def _has_heard_every_majority(self, others: int) -> bool:
         """Return whether every majority that could have decided a newer document includes a peer that has answered.

@@ -19,7 +19,8 @@ class Tick:
     ``jobs`` names the periodic jobs that are due, ``repairs`` partitions whose copies are to be compared now, and
     ``gossip`` holds what was published to this node. ``is_filling`` says that a peer knows this node with another data
     directory: the present one lacks what that had; ``has_left``, that this node is no member any more.
-    ``peer_epochs`` holds ``(peer, topology epoch)`` for each peer that has just accepted this node's hello.
+    ``peer_epochs`` holds ``(peer, topology epoch)`` for each peer that has just accepted this node's hello, and
+    ``reached_by`` holds the peers whose hello this node has just accepted.
     ``fell_silent``, which the node finds out, says that a peer may have done so since the last tick; ``is_stopping``,
     that the node stops as soon as nothing is pending; ``is_renewed``, that it has learnt a newer topology in this tick.
     ``disconnected`` names client connections that have closed; a name recurs if more of its ``node_requests`` follow.
@@ -42,6 +43,7 @@ class Tick:
         "now",
         "peer_epochs",
         "persisted",
+        "reached_by",
         "repairs",
         "requests",
         "scans",
@@ -53,6 +55,7 @@ class Tick:
         self.wall_ms = wall_ms
         self.links: list[tuple[NodeIndex, bool]] = []
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
+        self.reached_by: list[NodeIndex] = []
         self.fences: list[str] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.requests: list[RequestColumns] = []
@@ -72,6 +75,7 @@ class Tick:
             self.frames
             or self.requests
             or self.links
+            or self.reached_by
             or self.fences
             or self.has_left
             or self.node_requests

@@ -20,12 +20,13 @@ class Arrivals:
         self.links: list[tuple[NodeIndex, bool]] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
+        self.reached_by: list[NodeIndex] = []
         self.fences: list[str] = []
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
 
     def __bool__(self) -> bool:
-        return bool(self.links or self.fences or self.frames or self._has_requests or self.jobs)
+        return bool(self.links or self.reached_by or self.fences or self.frames or self._has_requests or self.jobs)
 
     def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Take requests that a client sent together."""
@@ -37,7 +38,7 @@ class Arrivals:
         """Move everything into ``tick``; return the requests that are refused at once."""
         tick.links, tick.frames, tick.fences = self.links, self.frames, self.fences
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
-        tick.is_filling, tick.has_left = self.is_filling, self.has_left
+        tick.is_filling, tick.has_left, tick.reached_by = self.is_filling, self.has_left, self.reached_by
         has_requests, self._has_requests, self.is_filling = self._has_requests, False, False
         self._begin()
         return self._intake.hand_over(tick) if has_requests else []

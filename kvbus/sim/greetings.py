@@ -31,6 +31,7 @@ class Greetings:
             if refusal.fences:
                 greeter.take_fence(refusal.reason)
             return False
+        greeted.take_hello(near)
         welcome = greeted.assembly.handshake.hello_to(greeter.config.name)
         if self._judged(greeter, welcome, "welcome") is not None:
             return False

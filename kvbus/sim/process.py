@@ -227,6 +227,11 @@ class Process:
         self.arrivals.fences.append(reason)
         self._arrived()
 
+    def take_hello(self, peer: NodeIndex) -> None:
+        """Record that ``peer`` has connected to this process and has been accepted."""
+        self.arrivals.reached_by.append(peer)
+        self._arrived()
+
     def take_welcome(self, fills: bool) -> None:
         """Take a peer's word that it accepts this process, and whether its data directory replaces another one."""
         if self.assembly.handshake.welcomed(fills):

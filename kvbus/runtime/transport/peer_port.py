@@ -93,6 +93,7 @@ class PeerPort:
         self._refilled_at = 0.0
         self._changes: list[tuple[NodeIndex, bool]] = []
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
+        self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
         # Whether a peer has said since the last tick that this node lacks what it had.
         self.is_filling = False
@@ -127,6 +128,8 @@ class PeerPort:
         more_waits = False
         if has_message(self._router):
             more_waits = self._drain(tick.frames)
+        if self._reached_by:
+            tick.reached_by, self._reached_by = self._reached_by, []
         if self._changes:
             tick.links += self._changes
             self._changes = []
@@ -326,6 +329,7 @@ class PeerPort:
         for old in [known for known, member in self._senders.items() if member == sender]:
             del self._senders[old]
         self._senders[routing_id] = sender
+        self._reached_by.append(sender)
         if not self.sockets[sender].connected:
             self.sockets[sender].dialer.is_there()
         self._answer(routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), fills=fills))

@@ -1,0 +1,83 @@
+"""A node is not ready while running peers cannot connect to it; peers that are down do not make it unready."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.test_rebuilding import cluster, is_ready, wait_until_ready
+
+
+def misdirect(patch, world, peers, name):
+    """Make ``peers`` fail to connect to a node, as a stale DNS record does. The node can still connect to them."""
+    for peer in peers:
+        patch.setattr(world.processes[peer].peers[world.processes[name].index], "greet", lambda: False)
+
+
+def restart(world, name):
+    world.kill(name)
+    world.start(name)
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+@pytest.mark.parametrize("peers", [["n1"], ["n1", "n2"]])
+def test_a_restarted_node_is_not_ready_until_its_peers_reach_it(monkeypatch, mode, peers):
+    world = cluster(mode)
+    with monkeypatch.context() as patch:
+        misdirect(patch, world, peers, "n3")
+        restart(world, "n3")
+        world.timeline.run(30, until=lambda: is_ready(world, "n3"))
+        assert [is_ready(world, name) for name in world.names] == [True, True, False]
+        assert ", ".join(peers) in world.processes["n3"].node.unready_reasons()["not_reached"]
+    world.timeline.run(1)
+    assert is_ready(world, "n3")
+
+
+@pytest.mark.parametrize(("peers", "becomes_ready"), [(["n1"], True), (["n1", "n2"], False)])
+def test_a_peer_that_cannot_connect_holds_a_node_back_for_a_minute_if_another_one_can(
+    monkeypatch, peers, becomes_ready
+):
+    world = cluster("ap")
+    misdirect(monkeypatch, world, peers, "n3")
+    restart(world, "n3")
+    world.timeline.run(65)
+    assert is_ready(world, "n3") == becomes_ready
+
+
+def test_a_node_whose_own_links_come_up_late_is_not_ready_until_its_peers_reach_it(monkeypatch):
+    world = cluster("ap")
+    misdirect(monkeypatch, world, ["n1", "n2"], "n3")
+    world.partition("n3 | n1,n2")
+    restart(world, "n3")
+    world.timeline.run(5)
+    world.heal()
+    world.timeline.run(2)
+    assert not is_ready(world, "n3")
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+@pytest.mark.parametrize("absent", [["n1"], ["n1", "n2"]])
+@pytest.mark.parametrize("is_partitioned", [False, True])
+def test_members_that_are_away_do_not_make_a_node_unready(mode, absent, is_partitioned):
+    world = cluster(mode)
+    for name in absent:
+        if is_partitioned:
+            world.cut([(name, "n3"), ("n3", name)])
+        else:
+            world.kill(name)
+    world.timeline.run(10, until=lambda: not is_ready(world, "n3"))
+    assert is_ready(world, "n3")
+    restart(world, "n3")
+    world.timeline.run(3)
+    assert is_ready(world, "n3")
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_new_member_that_cannot_connect_does_not_make_the_others_unready(monkeypatch, nodes):
+    world = cluster("ap", nodes=nodes, grows=True)
+    founders = list(world.names)
+    for name in founders:
+        wait_until_ready(world, name)
+    world.join("new", lambda: [misdirect(monkeypatch, world, ["new"], name) for name in founders])
+    world.timeline.run(15, until=lambda: not all(is_ready(world, name) for name in founders))
+    assert "new" in world.members()
+    assert all(is_ready(world, name) for name in founders)
