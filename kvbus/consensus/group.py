@@ -291,6 +291,9 @@ class Group:
     def _stand(self, now: float, out: Output) -> None:
         """Ask whether others would vote: an outsider that comes back must not end a term that works."""
         self._follow(now, None, out)
+        if not self._peers:
+            with suppress(ReadOnly):
+                self.log.resume_after_applied()
         if not self.log.is_whole:
             return
         self._ballot = Ballot(self._size, is_trial=True)

@@ -16,6 +16,8 @@ _ENTRY_BYTES = 64
 _TRIMMED_ENTRIES, _TRIMMED_BYTES = 128, 256 << 10
 _VOTERS = 1 << 31
 """Groups from here on have no log: each one's state marks the replica of the group below as a voter."""
+_TAKEOVERS = 1 << 30
+"""These groups have no log either: each one's state records the takeover in which the replica began to take part."""
 
 
 class GroupLog:
@@ -25,7 +27,7 @@ class GroupLog:
     that is none by now. ``learner`` is 0 for a voter; a learner's number (see :mod:`.quorum`) grows with each loss of
     its votes. ``state_lsn`` and ``append_lsn`` are what must be durable before one may answer for them. ``size_bytes``
     is the memory that the entries take, about. ``is_whole`` is False while a snapshot is taken, whose records are yet
-    to come: then ``last`` is its last entry.
+    to come: then ``last`` is its last entry. It is also False if the log has lost entries that were applied.
     Invariant: ``durable`` entries are in the node's log for good, and are those that are read here.
     """
 
@@ -43,11 +45,11 @@ class GroupLog:
     def reload(self) -> None:
         """Take up what the node's log holds: at the start, and after an append that failed."""
         self.term, self.vote = self._log.hard_state(self._group)
-        if not self._is_marked:
-            self._become_learner()
         self.first = self._log.first_index(self._group)
         self.last = self._log.last_index(self._group)
-        self.is_whole = self.applied >= self.first - 1
+        if not self._is_marked or self.applied > self.last:
+            self._become_learner()
+        self.is_whole = self.first - 1 <= self.applied <= self.last
         self.durable = self.last if self.is_whole else 0
         self.size_bytes = _size(self.entries(self.first, self.last))
         self.state_lsn = self.append_lsn = Lsn(0)
@@ -57,6 +59,31 @@ class GroupLog:
     def _is_marked(self) -> bool:
         mark = self._log.hard_state(_VOTERS | self._group)
         return mark != HardState() and self._place in (0, mark.vote)
+
+    @property
+    def has_taken_over(self) -> bool:
+        """Whether this replica has taken part in its group since the takeover ``place``, even if only as a learner."""
+        return self._log.hard_state(_TAKEOVERS | self._group) == HardState(1, self._place)
+
+    def note_takeover(self) -> None:
+        """Record that the source's term and vote are obsolete, because this replica takes part from now on.
+
+        Raises:
+            ReadOnly: the disk is full; nothing changed.
+        """
+        if self._place and not self.has_taken_over:
+            self._log.save_hard_state(_TAKEOVERS | self._group, HardState(1, self._place))
+
+    def resume_after_applied(self) -> None:
+        """Continue a log that has lost applied entries from its data. Only a group's sole replica may do that.
+
+        Raises:
+            ReadOnly: the disk is full; nothing changed.
+        """
+        if self.applied > self.last:
+            after = self._log.trim(self._group, self.applied, max(self.term, 1))
+            self.reload()
+            self.state_lsn = after
 
     def admit(self) -> None:
         """Note that this replica has forgotten nothing that still counts.
@@ -92,7 +119,7 @@ class GroupLog:
         Raises:
             ReadOnly: the disk is full; some of it may still be there.
         """
-        for group in (_VOTERS | self._group, self._group):
+        for group in (_VOTERS | self._group, self._group, _TAKEOVERS | self._group):
             if group in self._log.groups():
                 self._log.forget(group)
         self.reload()
@@ -241,7 +268,7 @@ class GroupLog:
         Raises:
             ReadOnly: the disk is full; nothing changed.
         """
-        if index >= self.first:
+        if index >= self.first and self.is_whole:
             gone_bytes = _size(self.entries(self.first, index))
             self._log.trim(self._group, index, self.term_at(index))
             self.first = index + 1
@@ -262,7 +289,7 @@ class GroupLog:
             ReadOnly: the disk is full; nothing changed.
         """
         index, left_bytes = self.first - 1, self.size_bytes // 2
-        for entry in self.entries(self.first, max(self.applied, index)):
+        for entry in self.entries(self.first, max(min(self.applied, self.last), index)):
             if left_bytes <= 0:
                 break
             left_bytes -= len(entry) + _ENTRY_BYTES

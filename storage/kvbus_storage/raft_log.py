@@ -10,13 +10,13 @@ Source: FORMATS.md, "Log record"; the port, :mod:`kvbus.ports.raft_log`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
 from kvbus.core.types import Lsn
 from kvbus.ports.raft_log import HardState
-from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import (
     RaftState,
@@ -27,6 +27,8 @@ from kvbus_storage.log.payload import (
     encode_entries,
     encode_state,
 )
+
+logger = logging.getLogger(__name__)
 
 _CARRIED_BYTES = 4 << 20
 """Of applied entries, all groups together, when old segments go: the event loop waits while they are written."""
@@ -58,7 +60,7 @@ class Group:
 
     def is_empty(self) -> bool:
         """Say whether there is nothing to keep."""
-        return not self.entries and self.state == (0, 0) and self.offset == 0
+        return not self.entries and self.state == (0, 0) and self.offset == self.applied == 0
 
 
 class RecoveredRaft:
@@ -112,15 +114,19 @@ class RecoveredRaft:
             if group.applied:
                 yield Kind.APPLIED, encode_applied(number, group.applied, (), ())
 
-    def check(self) -> None:
-        """Check that no group's log lacks its beginning.
+    def detect_lost_records(self) -> None:
+        """Set ``lost_votes`` if the replay proves that durable records are missing from the end of the log.
 
-        Raises:
-            FormatError: one does.
+        A flush rewrites each group's log before it removes old segments. If those records are lost, a group lacks its
+        beginning, or its log ends before the entries that the tables already contain.
         """
         for number, group in self.groups.items():
-            if group.offset and not group.offset_term:
-                raise FormatError(f"the entries of group {number} up to {group.offset} are missing")
+            lacks_beginning = bool(group.offset and not group.offset_term)
+            if lacks_beginning:
+                group.offset, group.terms, group.entries = 0, [], []
+            if lacks_beginning or group.applied > group.last:
+                self.lost_votes = True
+                logger.warning("Raft group %d has lost log entries; the other replicas will rebuild it", number)
 
     def _touch(self, number: int, segment: int) -> Group:
         group = self._group(number)

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.errors import ReadOnly
 from kvbus.ports.engine import Engine
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
@@ -235,7 +235,7 @@ def test_logs_agree_with_a_model_whatever_happens_between(opened: Open, seed: in
             check(engine, models)
 
 
-def test_a_log_that_lacks_a_groups_beginning_is_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_that_lacks_its_beginning_is_emptied_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, SMALL, worker)
     with monkeypatch.context() as patched:
@@ -244,8 +244,8 @@ def test_a_log_that_lacks_a_groups_beginning_is_damaged(monkeypatch: pytest.Monk
         fill(engine, worker, 2)
         engine.raft_log.append(2, 3, [1], [b"c"])
         engine.commit()
-    with pytest.raises(CorruptionError, match="entries of group 2 up to 2 are missing"):
-        open_lsm(disk, SMALL, worker)
+    log = open_lsm(disk, SMALL, worker).raft_log
+    assert (log.lost_votes, log.first_index(2), log.last_index(2)) == (True, 1, 0)
 
 
 def test_a_group_that_came_before_the_first_segment_survives_its_removal() -> None:

@@ -71,13 +71,11 @@ class Giving:
     ) -> None:
         """Send a taker what it lacks; ``give_way`` has another member lead a group that is about to leave."""
         group = self.stopped.get(number) or self._groups.get(number)
-        if group is None or group.log.learner:
-            # Its directory was emptied or is an older copy: the taker goes on with what it has.
+        if group is None or not self._has_data_for(group, asked):
+            # After the takeover the target continues as a learner with what it has.
             move = self._topology.state.moves.get(number)
             final = FINAL if move is not None and (move.giver, move.taker) == (self._me, peer) else 0
             self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | final, (), ()).encode(), out)
-            return
-        if not group.log.is_whole:
             return
         log, at = group.log, asked.last
         if self._continues(peer, number, asked, now):
@@ -86,7 +84,8 @@ class Giving:
         if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
             # What is applied is committed, and so the same on both sides.
             at = asked.applied
-        if not log.first - 1 <= at <= log.last:
+        # A target without data does not expect entries from a learner.
+        if not log.first - 1 <= at <= log.last or (log.learner and not at):
             self._begin_snapshot(peer, number, group, now, out)
             return
         log.copied_up_to[peer] = at
@@ -96,12 +95,19 @@ class Giving:
         has_more = at + len(entries) < log.last
         # An only copy has nobody to lead in its place.
         leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
-        flags = FINAL * (number in self.stopped) | LEADS * leads | MORE * has_more
+        flags = FINAL * (number in self.stopped) | LEADS * leads | MORE * has_more | FORGETFUL * bool(log.learner)
         terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
         told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
         self._send(peer, number, told.encode(), out)
         if leads and not has_more and giver_of(self._topology.state, number) == self._me:
             give_way(number)
+
+    def _has_data_for(self, group: Group, asked: Ask) -> bool:
+        """Return whether a replica can serve a target. A stopped learner does, as it may have the only last writes."""
+        log = group.log
+        if log.learner and log.is_whole:
+            return group.number in self.stopped and log.applied > 0 and log.last >= asked.applied
+        return log.is_whole
 
     def follow(self) -> None:
         """Let go of replicas whose takers have everything, and of entries that were kept for takers."""

@@ -64,12 +64,14 @@ class Moving:
             if self._me in owners and number in self._groups:
                 self._groups[number].renew(owners, now, output)
             elif self._me in owners:
-                is_lost = move is None or move.giver is None or is_forgetful
-                if is_lost or not self._log_of(number, place).learner:
+                # A sole replica has no leader to rebuild it, so it needs its source even after it has lost votes.
+                is_lost = move is None or move.giver is None or (is_forgetful and len(owners) > 1)
+                log = self._log_of(number, place)
+                if is_lost or not place or not log.learner or log.has_taken_over:
                     self._begin(number, owners, place, now)
                 else:
                     self._copy(number, place)
-            elif number in coming:
+            elif number in coming and number not in self._groups:
                 self._copy(number, 0)
             elif (
                 number in self._groups
@@ -96,6 +98,18 @@ class Moving:
         self._places[number] = place
         self._offered.discard(number)
         self._groups[number] = self._new_group(number, owners, place, now)
+        self._note_takeovers()
+
+    def _note_takeovers(self) -> None:
+        """Record takeovers in the log. Each look repeats this, because a full disk may refuse or undo the record."""
+        for number in self._topology.state.moves:
+            if number in self._groups:
+                with suppress(ReadOnly):
+                    self._groups[number].log.note_takeover()
+
+    def with_votes(self) -> dict[int, Group]:
+        """Return the replicas whose votes count: those that take part, and those that wait for their target."""
+        return self.giving.stopped | self._groups
 
     @property
     def is_busy(self) -> bool:
@@ -107,6 +121,7 @@ class Moving:
         was_full = bool(self.giving.left_over)
         for number in self.taking.look(self._sources(), now, out):
             self._begin(number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now)
+        self._note_takeovers()
         self.giving.close_idle_snapshot(now)
         self.giving.remove_some(out)
         if was_full and not self.giving.left_over:

@@ -90,7 +90,7 @@ class Replicas:
         is_forgetful = self._log.lost_votes or self._context.is_filling or self._context.is_copy
         self.moving.follow(now, output, is_forgetful=is_forgetful)
         if is_forgetful:
-            self._forgetful = dict.fromkeys(self.groups)
+            self._forgetful = dict.fromkeys(self.moving.with_votes())
 
     def _new_group(self, number: int, members: Sequence[NodeIndex], place: int, now: float) -> Group:
         """Take up a replica from the log."""
@@ -120,7 +120,7 @@ class Replicas:
             self.snapshots.committed(tick, out)
         if tick.append_failed:
             if self._noted is not None:
-                self._forgetful, self._noted = dict.fromkeys(self.groups), None
+                self._forgetful, self._noted = dict.fromkeys(self.moving.with_votes()), None
             for group in self.groups.values():
                 group.append_failed(tick.now, output)
             self._unsynced.clear()
@@ -133,7 +133,7 @@ class Replicas:
                 if not group.log.is_unsynced(tick.persisted):
                     del self._unsynced[number]
         if tick.is_filling:
-            self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.groups), True
+            self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.moving.with_votes()), True
         if self._forgetful or self._noted is not None:
             self._note_lost_votes()
         for peer, is_up in tick.links:
@@ -194,8 +194,8 @@ class Replicas:
     def _loses_votes(self, number: int) -> bool:
         """Make a replica a learner; say whether the log has it: a full disk takes no note."""
         try:
-            if number in self.groups:
-                self.groups[number].log.lose_votes()
+            if (group := self.moving.with_votes().get(number)) is not None:
+                group.log.lose_votes()
         except ReadOnly:
             return False
         return True

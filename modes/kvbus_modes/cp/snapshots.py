@@ -243,7 +243,7 @@ class Snapshots:
             CorruptionError: what is to be dropped is damaged.
         """
         log = self._groups[number].log
-        if not log.is_whole or (log.learner and not log.applied):
+        if log.applied < log.first - 1 or (log.learner and not log.applied):
             self.drop(number)
 
     def drop(self, number: int) -> None:

@@ -167,10 +167,13 @@ class Taking:
             self._snapshots.drop(number)
             copy.commit = copy.snapshot = copy.parts = 0
         copy.ask_at = now
-        if told.previous > log.last:
+        if told.previous > log.last or (told.entries and told.previous < log.applied):
             return
-        log.take(told.previous, told.terms, told.entries, copy.commit)
-        copy.commit = max(copy.commit, min(told.commit, log.last))
+        if told.entries:
+            # The log may hold entries from another source, which this one has not confirmed or is about to replace.
+            copy.commit = min(copy.commit, told.previous)
+            log.take(told.previous, told.terms, told.entries, copy.commit)
+        copy.commit = max(copy.commit, min(told.commit, told.previous + len(told.entries)))
         has_all, copy.is_source_empty = not told.flags & MORE, bool(told.flags & FORGETFUL)
         copy.is_near = has_all and not told.flags & (LEADS * copy.is_moving | FORGETFUL)
         copy.ask_at = now + _LOOK_SECONDS if has_all else now

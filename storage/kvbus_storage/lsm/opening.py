@@ -8,11 +8,9 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 
 from kvbus.core.types import Lsn
-from kvbus.errors import CorruptionError
 from kvbus.ports.disk import BLANK_NAME, Disk
 from kvbus.ports.worker import Worker
-from kvbus_storage.format_error import FormatError
-from kvbus_storage.log.format import Kind, LogRecord, segment_name
+from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range
 from kvbus_storage.log.recovery import read_base, recover_log
 from kvbus_storage.lsm.catalog import open_catalog, remove_files
@@ -51,10 +49,7 @@ def open_lsm(
     tail = recover_log(disk, catalog.base, replay.take)
     replay.raft.lost_votes = tail.lost_votes
     catalog.hide(hidden_by(replay.drops, [table.meta for table in catalog.levels.tables()]))
-    try:
-        replay.raft.check()
-    except FormatError as error:
-        raise CorruptionError(str(error), segment_name(tail.segment), tail.end) from error
+    replay.raft.detect_lost_records()
     remove_files(disk, [BLANK_NAME])
     catalog.begin()
     recovered = Recovered(

@@ -1,0 +1,104 @@
+"""A node whose write-ahead log lost its tail starts, and the other replicas rebuild it, also during a rebalance."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.sim.world import World
+from kvbus_modes.cp.moving import Moving
+from kvbus_modes.cp.taking import Taking
+from kvbus_storage.log.format import HEADER_BYTES
+from tests.sim.rebalancing import (
+    VALUES,
+    assert_readable,
+    assert_replicas_have,
+    cluster,
+    finish,
+    flush,
+    leave,
+    replicas_of,
+    roles,
+    wait_for,
+    write,
+)
+
+NEWER = {key: value[::-1] for key, value in list(VALUES.items())[:50]}
+
+
+def lose_tail(world: World, name: str, kept: float, *, flushes: bool = True) -> None:
+    """Restart a node with only the share ``kept`` of the log records that it wrote since its last flush."""
+    if flushes:
+        flush(world, name)
+    world.kill(name)
+    files = world.processes[name].disk.files
+    # The newest segment may be a blank spare.
+    file = files[max(path for path in files if path.startswith("log-0") and any(files[path].data))]
+    file.shorten(HEADER_BYTES + int((len(file.data.rstrip(b"\0")) - HEADER_BYTES) * kept))
+    world.start(name)
+
+
+@pytest.mark.parametrize("phase", ["copying", "taking over", "taken over"])
+@pytest.mark.parametrize("role", ["source", "target", "other"])
+@pytest.mark.parametrize(
+    ("mode", "flushes", "kept"), [("cp", True, 0), ("cp", True, 0.5), ("cp", False, 0.7), ("ap", False, 0.7)]
+)
+def test_a_rebalance_finishes_after_a_node_lost_its_log_tail(mode, flushes, kept, role, phase):
+    world = cluster(mode)
+    (other, _, source), target = roles(world)
+    write(world, NEWER, other)
+    leave(world, source)
+    target_mode = world.processes[target].node.modes[mode]
+    if phase == "copying":
+        wait_for(world, lambda: target_mode.has_copied(0))
+    else:
+        wait_for(world, lambda: world.processes[target].topology.state.moves)
+    if phase == "taken over":
+        wait_for(world, lambda: target_mode.has_taken(0))
+    lose_tail(world, {"source": source, "target": target, "other": other}[role], kept, flushes=flushes)
+    finish(world)
+    assert_replicas_have(world, VALUES | NEWER)
+
+
+@pytest.mark.parametrize("kept", [0, 0.5])
+def test_an_only_replica_that_lost_its_log_tail_serves_its_tables(kept):
+    world = cluster("cp", 1, replicas=1)
+    write(world, NEWER)
+    revision = world.client("n1").put(b"last", b"1").rev
+    lose_tail(world, "n1", kept)
+    assert_replicas_have(world, VALUES | NEWER)
+    assert world.client("n1").put(b"last", b"2").rev > revision
+
+
+def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote(monkeypatch):
+    world = cluster("cp", 2, replicas=1)
+    (source,), target = roles(world)
+    leave(world, source)
+    wait_for(world, lambda: replicas_of(world, target).moving.has_copied(0))
+    with monkeypatch.context() as patch:
+        patch.setattr(Taking, "take", lambda *given: None)
+        write(world, NEWER, source)
+        wait_for(world, lambda: replicas_of(world, source).moving.giving.stopped)
+        world.kill(source)
+        world.processes[source].disk.stamped = "restored from a backup"
+        world.start(source)
+    wait_for(world, lambda: replicas_of(world, target).groups)
+    assert replicas_of(world, target).groups[0].log.learner
+    finish(world)
+    assert_readable(world, VALUES | NEWER)
+
+
+def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_again(monkeypatch):
+    monkeypatch.setattr(Moving, "has_taken", lambda *given: False)
+    world = cluster("cp")
+    (*others, source), target = roles(world)
+    leave(world, source)
+    wait_for(world, lambda: replicas_of(world, target).groups)
+    world.timeline.run(1)
+    for name in others:
+        world.kill(name)
+    lose_tail(world, target, 0)
+    world.timeline.run(1)
+    world.kill(target)
+    world.start(target)
+    world.timeline.run(5)
+    assert replicas_of(world, target).groups[0].log.learner
