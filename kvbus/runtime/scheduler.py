@@ -81,6 +81,7 @@ class Scheduler:
         )
         self._scheduler.add_listener(self._failed, EVENT_JOB_ERROR)
         self._scheduler.add_listener(self._due, EVENT_JOB_SUBMITTED)
+        self._is_stopped = False
         self._every: dict[str, timedelta] = {}
         now = clock()
         # Counted from a whole second, at which the node wakes up in any case, they cost no wake-ups of their own.
@@ -106,10 +107,15 @@ class Scheduler:
 
     def pull(self, name: str) -> None:
         """Let the job's next run be now, between two steps; its later ones come as they would have."""
-        self._scheduler.modify_job(name, next_run_time=self._time.now())
+        if not self._is_stopped:
+            self._scheduler.modify_job(name, next_run_time=self._time.now())
 
     def stop(self) -> None:
         """Start no more runs."""
+        self._is_stopped = True
+        # The library shuts down in a later turn of the loop. Unless it is paused, it may submit a run before that, then
+        # cancel the run and log the cancellation as an error.
+        self._scheduler.pause()
         self._scheduler.shutdown(wait=False)
 
     def _failed(self, event: Any) -> None:
