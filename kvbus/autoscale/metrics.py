@@ -16,7 +16,7 @@ class AutoscaleMetrics:
     def __init__(self, rules: Rules) -> None:
         self.registry = CollectorRegistry()
         self._rules = rules
-        self._nodes = self._gauge("nodes", "Members, without any that is leaving.")
+        self._nodes = self._gauge("nodes", "Members that hold data and are not leaving.")
         self._load = self._gauge("load", "Share of the time that the nodes' event loops work.")
         self._disk = self._gauge("disk", "Share of its room that the fullest node's data take.")
         self._target = self._gauge("target", "What the load is to be.")

@@ -40,7 +40,7 @@ class Sample:
     at: float
     """Seconds by a clock that does not jump."""
     nodes: int
-    """Members, without any that is leaving."""
+    """Members that hold data and are not leaving."""
     load: float | None
     """Which share of the time since the last sample the nodes' event loops worked; None if that is not known."""
     disk: float = 0.0

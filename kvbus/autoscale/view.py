@@ -29,6 +29,7 @@ class Member:
     dc: str = ""
     is_leaving: bool = False
     is_gone: bool = False
+    is_witness: bool = False
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -55,8 +56,8 @@ class View:
 
     @property
     def staying(self) -> list[Member]:
-        """The members that are to go on."""
-        return [member for member in self.living if not member.is_leaving]
+        """The members that hold data and are not leaving. Witnesses are not scaled."""
+        return [member for member in self.living if not (member.is_leaving or member.is_witness)]
 
     def has_left(self, name: str) -> bool:
         """Say whether a node of this name was a member and is none."""
@@ -75,6 +76,7 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
             dc=str(entry.get("dc", "")),
             is_leaving=entry.get("leaving") is True,
             is_gone=entry["status"] == "gone",
+            is_witness=entry.get("witness") is True,
         )
         for entry in cast("Sequence[Mapping[str, object]]", topology["nodes"])
     )
@@ -140,7 +142,8 @@ class Watch:
             for member in living
             if member.client is not None
         }
-        answers = [self._ask(member.client, member) for member in living if member.client is not None]
+        holders = [member for member in living if not member.is_witness]
+        answers = [self._ask(member.client, member) for member in holders if member.client is not None]
         loads = [load for load, _ in filter(None, answers) if load is not None]
         owners = cast("Sequence[Sequence[int]]", topology["owners"])
         return View(

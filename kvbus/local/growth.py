@@ -147,5 +147,5 @@ def _next_dc(nodes: Iterable[LocalNode]) -> str | None:
     replicas = configs[0].replicas
     if isinstance(replicas, int):
         return None
-    places = [member.dc for config in configs for member in config.members if member.name == config.name]
-    return emptiest(places, replicas)
+    members = [member for config in configs for member in config.members if member.name == config.name]
+    return emptiest((member.dc for member in members if not member.witness), replicas)

@@ -81,7 +81,7 @@ def _words(command: str) -> list[str]:
 
 def _numbers(view: View) -> tuple[str, list[int]]:
     """Return what the newest member's name has before its number, and the numbers of all names that begin so."""
-    newest = view.members[-1].name
+    newest = next(member.name for member in reversed(view.members) if not member.is_witness)
     prefix = newest.rstrip("0123456789")
     if prefix == newest:
         prefix = f"{newest}-"
