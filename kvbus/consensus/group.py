@@ -176,6 +176,11 @@ class Group:
         """Say whether this replica leads, and is not handing that over."""
         return self.lead is not None and now >= self.lead.pauses_until
 
+    def is_rebuilding(self, peers: int) -> bool:
+        """Return whether this replica leads, and one of ``peers`` (bits) needs a snapshot from it."""
+        followers = {} if self.lead is None else self.lead.followers
+        return any(peers >> peer & 1 and follower.next < self.log.first for peer, follower in followers.items())
+
     def led_at(self, now: float) -> float:
         """Return when this replica last knew of a leader that had a majority; it counts from the start."""
         return self._led_at if self.lead is None else self.lead.heard_at(now)

@@ -74,3 +74,8 @@ class Keyspace:
     def engine_head(self, partition: int) -> bytes:
         """Return the bytes that every engine key of this keyspace's ``partition`` starts with."""
         return pack(">IH", self.space, partition)
+
+
+def after_partition(head: bytes) -> bytes:
+    """Return the next partition's head. Ranges that end there leave no gaps, so an engine can drop whole tables."""
+    return (int.from_bytes(head, "big") + 1).to_bytes(len(head), "big")

@@ -77,3 +77,14 @@ def assert_readable(world, values):
     with world.client(world.members()[0]) as client:
         replies = client.get_many(values, raise_on_error=True)
     assert [key for key, reply in zip(values, replies, strict=True) if reply.values != [values[key]]] == []
+
+
+def corrupt(world, name, share=0.3):
+    """Flush a node, and restart it with four changed bytes at ``share`` of its largest table."""
+    flush(world, name)
+    world.kill(name)
+    files = world.processes[name].disk.files
+    table = max((file.data for path, file in files.items() if path.startswith("table-")), key=len)
+    at = min(int(len(table) * share), len(table) - 4)
+    table[at : at + 4] = b"rot!"
+    world.start(name)

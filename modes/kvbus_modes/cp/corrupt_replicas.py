@@ -20,7 +20,7 @@ from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
-from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
@@ -170,8 +170,7 @@ class CorruptReplicas:
             # An unfinished snapshot marks the data as incomplete, also for a restart in the middle of the drops.
             log.begin_snapshot(log.last, log.term_at(log.last))
             for head in self._heads(group.number):
-                # The ranges leave no gap, so that the engine can remove a table whose partitions are all dropped.
-                engine.drop_range(head, (int.from_bytes(head, "big") + 1).to_bytes(len(head), "big"))
+                engine.drop_range(head, after_partition(head))
         except ReadOnly:
             group.append_failed(now, output)
             return False

@@ -2,6 +2,9 @@
 
 While the replica still takes part in its group, what is asked for is a copy in advance. Once the topology names the
 taker, this replica has stopped for good: it neither votes nor acknowledges any more, and its last state is final.
+
+A source with corrupt tables refuses snapshots, and the target gets one from another owner. The source still supplies
+its log, term and vote, so the group loses no voter.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import accumulate, islice
+from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
@@ -29,6 +33,8 @@ _REMOVED_KEYS = 128
 """At once: about a millisecond."""
 _PATIENCE_SECONDS = 5.0
 """How long a taker may be silent before another one has its turn."""
+_CORRUPT_SECONDS = 60.0
+"""How long snapshots of a corrupt group are refused. Then one is tried again, because read errors can be temporary."""
 
 
 class Giving:
@@ -59,6 +65,8 @@ class Giving:
         self._ranges: list[tuple[bytes, bytes]] = []
         self._sending: tuple[int, NodeIndex, Sending] | None = None
         self._payload = b""
+        # The groups whose snapshot has met corruption, and when the next one may be tried.
+        self._corrupt: dict[int, float] = {}
 
     def answer(
         self,
@@ -69,38 +77,65 @@ class Giving:
         now: float,
         out: Effects,
     ) -> None:
-        """Send a taker what it lacks; ``give_way`` has another member lead a group that is about to leave."""
+        """Send a target what it lacks; ``give_way`` has another member lead a group that is about to leave."""
         group = self.stopped.get(number) or self._groups.get(number)
         if group is None or not self._has_data_for(group, asked):
             # After the takeover the target continues as a learner with what it has.
             move = self._topology.state.moves.get(number)
-            final = FINAL if move is not None and (move.giver, move.taker) == (self._me, peer) else 0
-            self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | final, (), ()).encode(), out)
+            is_final = move is not None and (move.giver, move.taker) == (self._me, peer)
+            self._refuse(peer, number, asked, FINAL * is_final, out)
             return
-        log, at = group.log, asked.last
+        # An only replica has nobody to lead in its place.
+        leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
+        try:
+            has_more = self._supply(peer, group, asked, LEADS * leads, now, out)
+        except CorruptionError as error:
+            self._close_snapshot()
+            self._corrupt[number] = now + _CORRUPT_SECONDS
+            self._snapshots.corrupt[number] = None
+            out.trace("damaged", reason=str(error))
+            self._refuse(peer, number, asked, LEADS * leads, out)
+            has_more = False
+        if leads and not has_more and giver_of(self._topology.state, number) == self._me:
+            give_way(number)
+
+    def _supply(self, peer: NodeIndex, group: Group, asked: Ask, flags: int, now: float, out: Effects) -> bool:
+        """Send entries or a part of a snapshot, and return whether this node has more to send.
+
+        Raises:
+            CorruptionError: the snapshot cannot be read.
+        """
+        number, log, at = group.number, group.log, asked.last
         if self._continues(peer, number, asked, now):
             self._send(peer, number, self._payload, out)
-            return
+            return True
         if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
             # What is applied is committed, and so the same on both sides.
             at = asked.applied
+        if number in self._corrupt:
+            # Another owner may have supplied committed entries beyond this log. They supersede it.
+            at = min(at, log.last)
         # A target without data does not expect entries from a learner.
         if not log.first - 1 <= at <= log.last or (log.learner and not at):
+            if now < self._corrupt.get(number, -inf):
+                self._refuse(peer, number, asked, flags, out)
+                return False
             self._begin_snapshot(peer, number, group, now, out)
-            return
+            return True
         log.copied_up_to[peer] = at
         entries = log.entries(at + 1, min(log.last, at + _MOST_ENTRIES))
         if sum(map(len, entries)) > _MOST_BYTES:
             entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
         has_more = at + len(entries) < log.last
-        # An only copy has nobody to lead in its place.
-        leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
-        flags = FINAL * (number in self.stopped) | LEADS * leads | MORE * has_more | FORGETFUL * bool(log.learner)
+        flags |= FINAL * (number in self.stopped) | MORE * has_more | FORGETFUL * bool(log.learner)
         terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
         told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
         self._send(peer, number, told.encode(), out)
-        if leads and not has_more and giver_of(self._topology.state, number) == self._me:
-            give_way(number)
+        return has_more
+
+    def _refuse(self, peer: NodeIndex, number: int, asked: Ask, flags: int, out: Effects) -> None:
+        """Tell a target that this node cannot supply the data, so that it asks another owner."""
+        self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | flags, (), ()).encode(), out)
 
     def _has_data_for(self, group: Group, asked: Ask) -> bool:
         """Return whether a replica can serve a target. A stopped learner does, as it may have the only last writes."""
@@ -126,6 +161,10 @@ class Giving:
     def close_idle_snapshot(self, now: float) -> None:
         """Close a snapshot whose target has stopped asking, because it keeps obsolete tables on the disk."""
         if self._sending is not None and now >= self._sending[2].sent_at + _PATIENCE_SECONDS:
+            self._close_snapshot()
+
+    def _close_snapshot(self) -> None:
+        if self._sending is not None:
             self._sending[2].close()
             self._sending = None
 
@@ -142,19 +181,33 @@ class Giving:
             if number != self._removed:
                 self._removed = number
                 self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.heads(number)]
-            with suppress(ReadOnly, CorruptionError):
+            with suppress(ReadOnly):
                 # First the log: nothing may take what is left of the data for what it says is applied.
                 self._log_of(number, 0).remove()
                 out.commit = True
-                while self._ranges:
-                    start, end = self._ranges[0]
-                    if keys := [key for key, _ in islice(self._engine.scan(start, end), _REMOVED_KEYS)]:
-                        self._engine.purge(keys)
-                        self._ranges[0] = keys[-1] + b"\0", end
-                        return
-                    del self._ranges[0]
-                del self.left_over[number]
-                self.absent[number], self._removed = None, None
+                if self._purge_some(number):
+                    del self.left_over[number]
+                    self._corrupt.pop(number, None)
+                    self.absent[number], self._removed = None, None
+
+    def _purge_some(self, number: int) -> bool:
+        """Remove some of a group's records, and return whether none is left.
+
+        Raises:
+            ReadOnly: the disk is full.
+        """
+        while self._ranges:
+            start, end = self._ranges[0]
+            try:
+                keys = [key for key, _ in islice(self._engine.scan(start, end), _REMOVED_KEYS)]
+            except CorruptionError:
+                return self._snapshots.drop_unread(number)
+            if keys:
+                self._engine.purge(keys)
+                self._ranges[0] = keys[-1] + b"\0", end
+                return False
+            del self._ranges[0]
+        return True
 
     def _continues(self, peer: NodeIndex, number: int, asked: Ask, now: float) -> bool:
         """Say whether the next part of the snapshot under way is what is asked for; it is in ``_payload`` then."""
@@ -168,8 +221,7 @@ class Giving:
             sending.place = sending.place._replace(part=asked.parts)
             self._payload = b"\1" + sending.next_part(is_small=True)
             return True
-        sending.close()
-        self._sending = None
+        self._close_snapshot()
         return False
 
     def _begin_snapshot(self, peer: NodeIndex, number: int, group: Group, now: float, out: Effects) -> None:
@@ -177,7 +229,7 @@ class Giving:
             if now < self._sending[2].sent_at + _PATIENCE_SECONDS and not self._sending[2].is_last:
                 # One at a time; the taker asks again.
                 return
-            self._sending[2].close()
+            self._close_snapshot()
         sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))
         sending.sent_at = now
         self._sending = number, peer, sending

@@ -61,6 +61,8 @@ class Leaderships:
             is_settled = group.lead is not None and now >= group.lead.since + _KEPT_SECONDS
             is_away = is_settled and first != self._me and responsive >> first & 1
             is_away = is_away and first in self._topology.state.goal[number]
+            # Another leader would start the snapshot again, and may be the one whose data are corrupt.
+            is_away = is_away and not group.is_rebuilding(responsive)
             # One that did not take it, or did not keep it, must not cost a pause again and again.
             is_due = now >= self._gave_back.get(number, -inf) + _SECOND_RETURN_SECONDS
             if is_away and is_due and group.hand_over(first, now, output):

@@ -166,9 +166,13 @@ class Moving:
             self.taking.copies[number] = Copy(log, place, is_moving=is_moving, is_inherited=number not in self._offered)
 
     def _sources(self) -> dict[int, Sequence[NodeIndex]]:
-        givers = {number: self._giver(number) for number in self.taking.copies}
-        owners = self._topology.owners
-        return {number: owners[number] if giver is None else (giver,) for number, giver in givers.items()}
+        """Return for each copy the nodes that can supply it; the source of its move, if there is one, comes first."""
+        sources: dict[int, Sequence[NodeIndex]] = {}
+        for number in self.taking.copies:
+            giver = self._giver(number)
+            others = [owner for owner in self._topology.owners[number] if owner not in (giver, self._me)]
+            sources[number] = others if giver is None else [giver, *others]
+        return sources
 
     def _giver(self, number: int) -> NodeIndex | None:
         """Return whose replica comes here; None where it is lost, or another one is added."""

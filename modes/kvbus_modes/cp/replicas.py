@@ -164,6 +164,8 @@ class Replicas:
             self.moving.look(now, output, out)
         if not (self._is_moves_turn and are_both_due):
             self._remove_expired(now, output)
+        while self.snapshots.corrupt:
+            self.corrupt.suspect(self.snapshots.corrupt.popitem()[0])
         for number in self.corrupt.poll(now, output, out):
             self._held_up.pop(number, None)
             self.changed(number)

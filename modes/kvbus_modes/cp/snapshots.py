@@ -19,7 +19,7 @@ from kvbus.consensus.messages import AppendAnswer, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters
-from kvbus.core.keyspace import AFTER_ALL, Keyspace
+from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -108,6 +108,8 @@ class Snapshots:
         # What is being received, by group: the last part that was stored.
         self._stored: dict[int, Place] = {}
         self._waiters = CommitWaiters(engine)
+        # The groups in which reading a snapshot has met corruption, until the caller clears them.
+        self.corrupt: dict[int, None] = {}
 
     def open(self, keyspace: Keyspace) -> None:
         """Have snapshots hold one more keyspace's records."""
@@ -157,7 +159,7 @@ class Snapshots:
         try:
             payload = sending.next_part()
         except CorruptionError:
-            # Another leader may have sound data: the reads that fail here have this one give way.
+            self.corrupt[sending.group.number] = None
             self._end(now)
             return
         sending.sent_at = now
@@ -251,10 +253,26 @@ class Snapshots:
         if keys := [key for head in self.heads(number) for key, _ in self._engine.scan(head, head + AFTER_ALL)]:
             self._engine.purge(keys)
 
+    def drop_unread(self, number: int) -> bool:
+        """Remove a group's records without reading them, and return whether that was possible now.
+
+        Raises:
+            ReadOnly: the disk is full.
+        """
+        # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
+        if self._engine.applied_lsn > self._engine.durable_lsn:
+            return False
+        for head in self.heads(number):
+            self._engine.drop_range(head, after_partition(head))
+        return True
+
     def has_records(self, group: int) -> bool:
-        """Say whether any record of the group is here."""
+        """Return whether any record of the group is here, or may be here in a corrupt table."""
         ranges = (self._engine.scan(head, head + AFTER_ALL) for head in self.heads(group))
-        return any(next(found, None) is not None for found in ranges)
+        try:
+            return any(next(found, None) is not None for found in ranges)
+        except CorruptionError:
+            return True
 
     def heads(self, group: int) -> Sequence[bytes]:
         """Return what the engine keys of the group's records begin with."""

@@ -8,13 +8,14 @@ taking over     the giver, which has stopped, has nothing more, and its term and
                 replica takes part, as if the giver had only been silent for a while
 ==============  ===================================================================================================
 
-No quorum changes, and nobody else need help: the others may be as few as a majority.
+No quorum changes, and nobody else need help: the others may be as few as a majority. If the source is corrupt or
+empty, another owner supplies the committed data. The term and the vote come only from the source.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from math import inf
 
 from kvbus.consensus.log import GroupLog
@@ -39,19 +40,24 @@ class Copy:
     """One replica: its log so far, who has it, and what that one said last.
 
     ``is_moving``: its source gives it away; else it is one more, and the source goes on as it is. ``is_inherited``: an
-    earlier start has offered to take it over, and may have taken part in its group since.
+    earlier start has offered to take it over, and may have taken part in its group since. ``giver`` is the node
+    that gives the replica away, and ``source`` the node that is being asked. ``is_substituted``: another owner has
+    supplied all committed entries. ``is_corrupt``: the data here cannot be read and have to be copied again.
     """
 
     __slots__ = (
         "ask_at",
         "commit",
         "done_at",
+        "giver",
+        "is_corrupt",
         "is_final",
         "is_forgetful",
         "is_inherited",
         "is_moving",
         "is_near",
         "is_source_empty",
+        "is_substituted",
         "log",
         "parts",
         "place",
@@ -62,12 +68,24 @@ class Copy:
     def __init__(self, log: GroupLog, place: int, *, is_moving: bool, is_inherited: bool = False) -> None:
         self.log, self.place, self.is_moving, self.is_inherited = log, place, is_moving, is_inherited
         self.source: NodeIndex | None = None
+        self.giver: NodeIndex | None = None
+        self.is_corrupt = self.is_substituted = False
         self.commit = log.applied
         self.ask_at = 0.0
         self.is_near = self.is_final = self.is_forgetful = self.is_source_empty = False
         self.snapshot = self.parts = 0
         # What must be durable before this replica takes part.
         self.done_at: Lsn | None = None
+
+    def restarted(self) -> Copy:
+        """Return a copy that continues from what the log holds, as after a start of the node."""
+        return Copy(self.log, self.place, is_moving=self.is_moving, is_inherited=self.is_inherited)
+
+    def switch_to(self, source: NodeIndex | None) -> None:
+        """Ask ``source`` from now on. Parts of different nodes' snapshots do not fit together."""
+        if source != self.source:
+            self.source, self.snapshot, self.parts = source, 0, 0
+        self.is_source_empty = False
 
 
 class Taking:
@@ -95,13 +113,12 @@ class Taking:
         done: list[int] = []
         durable = self._engine.durable_lsn
         for number, copy in self.copies.items():
-            reachable = [peer for peer in sources.get(number, ()) if self._links.reachable() >> peer & 1]
-            if copy.source not in reachable:
-                copy.source, copy.ask_at = (reachable[0] if reachable else None), now
-            elif copy.is_source_empty and copy.source is not None:
-                copy.source, copy.is_source_empty = reachable[reachable.index(copy.source) - 1], False
+            if copy.is_corrupt:
+                self._discard(number, copy, out)
+                continue
+            self._choose_source(copy, sources[number], now)
             copy.log.persisted(durable)
-            with suppress(ReadOnly, CorruptionError):
+            with _noting_corruption(copy, out):
                 self._apply(number, copy, out)
                 if copy.done_at is not None and copy.done_at <= durable:
                     done.append(number)
@@ -111,11 +128,30 @@ class Taking:
             del self.copies[number]
         return done
 
+    def _choose_source(self, copy: Copy, sources: Sequence[NodeIndex], now: float) -> None:
+        """Ask the node that gives the replica away, and the next owner whenever one cannot supply the data."""
+        reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
+        copy.giver = sources[0] if copy.is_moving else None
+        if copy.source is None or copy.source not in reachable:
+            copy.switch_to(next((peer for peer in reachable if copy.giver in (None, peer)), None))
+            copy.ask_at = now
+        elif copy.is_source_empty:
+            copy.switch_to(reachable[reachable.index(copy.source) - 1])
+
+    def _discard(self, number: int, copy: Copy, out: Effects) -> None:
+        """Remove a corrupt copy, first its log and then its data, and start it again."""
+        out.commit = True
+        with suppress(ReadOnly):
+            if copy.log.last or copy.log.applied:
+                copy.log.clear()
+            elif self._snapshots.drop_unread(number):
+                self.copies[number] = copy.restarted()
+
     def append_failed(self) -> None:
         """Go on from what the disk has, as after a start: a part of a snapshot may be missing, so that begins anew."""
         for number, copy in self.copies.items():
             copy.log.reload()
-            self.copies[number] = Copy(copy.log, copy.place, is_moving=copy.is_moving, is_inherited=copy.is_inherited)
+            self.copies[number] = copy.restarted()
 
     def due_at(self) -> float:
         """Return when something is to be asked for."""
@@ -135,7 +171,7 @@ class Taking:
         copy = self.copies.get(number)
         if copy is None or peer != copy.source or copy.done_at is not None:
             return
-        with suppress(ReadOnly, CorruptionError):
+        with _noting_corruption(copy, out):
             if payload[:1] == b"\1":
                 self._take_part(number, copy, payload[1:])
                 copy.ask_at = now + _PAUSE_SECONDS
@@ -149,7 +185,7 @@ class Taking:
         place, index_term, is_last, keys, records = read_part(payload)
         if place.part and (copy.snapshot, copy.parts) != (place.last, place.part):
             return
-        copy.is_near = False
+        copy.is_near = copy.is_substituted = False
         if place.part == 0:
             copy.log.begin_snapshot(place.last, index_term)
             self._snapshots.drop(number)
@@ -169,24 +205,41 @@ class Taking:
         copy.ask_at = now
         if told.previous > log.last or (told.entries and told.previous < log.applied):
             return
+        is_substitute = copy.giver not in (None, copy.source)
+        if is_substitute and told.commit < told.previous + len(told.entries):
+            # Only the node that gives the replica away decides which uncommitted entries it holds.
+            count = max(0, told.commit - told.previous)
+            told = told._replace(terms=told.terms[:count], entries=told.entries[:count], flags=told.flags & ~MORE)
         if told.entries:
             # The log may hold entries from another source, which this one has not confirmed or is about to replace.
             copy.commit = min(copy.commit, told.previous)
             log.take(told.previous, told.terms, told.entries, copy.commit)
         copy.commit = max(copy.commit, min(told.commit, told.previous + len(told.entries)))
-        has_all, copy.is_source_empty = not told.flags & MORE, bool(told.flags & FORGETFUL)
-        copy.is_near = has_all and not told.flags & (LEADS * copy.is_moving | FORGETFUL)
+        has_all = not told.flags & MORE
+        copy.is_source_empty = has_all and bool(told.flags & FORGETFUL)
         copy.ask_at = now + _LOOK_SECONDS if has_all else now
+        if is_substitute:
+            if has_all and not copy.is_source_empty:
+                copy.is_substituted = True
+                copy.switch_to(copy.giver)
+            return
+        has_data = has_all and (copy.is_substituted or not copy.is_source_empty)
+        copy.is_near = has_data and not told.flags & LEADS * copy.is_moving
         # A giver may have stopped for another taker, or under a topology that is yet to come here.
         if has_all and told.flags & FINAL and copy.place:
             if not told.flags & FORGETFUL:
-                log.save(told.term, told.vote)
+                # Another owner may have supplied entries of a term that the source never saw, and so never voted in.
+                term = max(told.term, log.term_at(log.last))
+                log.save(term, told.vote if term == told.term else 0)
             copy.is_final = True
             copy.is_forgetful = bool(told.flags & FORGETFUL) or (copy.is_inherited and self.has_forgotten)
 
     def _apply(self, number: int, copy: Copy, out: Effects) -> None:
         log = copy.log
         if log.is_whole and (last := min(copy.commit, log.durable)) > log.applied:
+            if not log.applied:
+                # The log is replayed from its start, which must not happen on top of old records.
+                self._snapshots.drop(number)
             self._store(number, log, last)
             out.commit = True
         if copy.is_final and copy.done_at is None and (log.durable == log.last or copy.is_forgetful):
@@ -206,3 +259,15 @@ class Taking:
             asked = Ask(0, 0, 0, copy.snapshot, copy.parts)
         head = pack_head(frames.CARRY, space=number, batch=0, epoch=self._epoch())
         out.send_peer(copy.source, head + asked.encode())
+
+
+@contextmanager
+def _noting_corruption(copy: Copy, out: Effects) -> Generator[None]:
+    """Mark a copy whose data cannot be read. What a full disk refuses is tried again later."""
+    try:
+        yield
+    except ReadOnly:
+        pass
+    except CorruptionError as error:
+        copy.is_corrupt, copy.is_near, copy.is_final, copy.source = True, False, False, None
+        out.trace("damaged", reason=str(error))
