@@ -8,6 +8,7 @@ from uuid import uuid4
 
 from kvbus.assembly import Assembly, layout
 from kvbus.config import NodeConfig
+from kvbus.config_overrides import ignored_settings
 from kvbus.core.addresses import is_wildcard
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import with_cp_modes
@@ -70,6 +71,17 @@ class DataDirectory:
         if voter:
             self.kept = self.kept if self.identity.copy_of else replace(self.kept, voter=voter)
             self.save_topology(self.kept)
+
+    def check_settings(self, config: NodeConfig) -> list[str]:
+        """Return a warning for each edited setting that the topology overrides. ``config`` is the file's content."""
+        warnings, values = ignored_settings(config, self.topology.state, self.identity.file_settings)
+        if values != self.identity.file_settings:
+            self.identity = replace(self.identity, file_settings=values)
+            try:
+                self._identity_file.save(replace(self.identity, hold_floor=None))
+            except OSError as error:
+                self._log("settings_not_recorded", {"reason": str(error)})
+        return warnings
 
     def save_topology(self, kept: Kept) -> bool:
         """Write down a topology document, or a vote; False if that cannot be done."""

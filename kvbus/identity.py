@@ -73,6 +73,8 @@ class NodeIdentity:
     """The consistency modes of keyspaces, where these are not ``ap``."""
     has_topology: bool = False
     """Whether ``topology.json`` says who the members are: earlier versions, which do not know it, must not open it."""
+    file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
+    """Earlier values of the configuration file's settings; see :mod:`kvbus.config_overrides`."""
 
     def remembering(self, handshake: Handshake) -> NodeIdentity:
         """Return this identity with what ``handshake`` has learnt since."""
@@ -226,6 +228,7 @@ class IdentityFile:
             **({"filling": True} if identity.filling else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
+            **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
         self._disk.replace(_PATH, json.dumps({**fields, "check": _check(fields)}, indent=2).encode())
 
@@ -254,6 +257,7 @@ class IdentityFile:
                 copy_of=_whole(fields.get("copy_of", 0), _INCARNATION_BITS),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
+                file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise CorruptionError("not readable; restore it from a backup", f"{self._path_shown}/{_PATH}", 0) from error

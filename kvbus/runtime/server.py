@@ -105,6 +105,8 @@ class Server:
             wait=sleep,
             join=self._join,
         )
+        for warning in self._directory.check_settings(config):
+            logger.warning("configuration", reason=warning)
         self._config = self._directory.config
         self._stop = asyncio.Event()
 
