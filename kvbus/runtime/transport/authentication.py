@@ -101,7 +101,7 @@ class Authenticator:
         # Counters that are there from the start: what grows from nothing has no rate.
         self.refused.update(dict.fromkeys([(port, reason) for reason in (*_REASONS.values(), _OTHER, _UNKNOWN)], 0))
         if port != "client":
-            self._monitors[port] = open_monitor(socket, port, HANDSHAKE_FAILED)
+            self._monitors[port] = open_monitor(self._context, socket, port, HANDSHAKE_FAILED)
 
     def grant(self, user_id: str) -> Grant:
         """Return what the connection with this ZAP user id may do now."""

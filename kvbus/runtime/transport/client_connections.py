@@ -37,12 +37,14 @@ class ClientConnections:
         origin: Returns the origin of a message, given its routing id and its first frame.
     """
 
-    def __init__(self, socket: zmq.Socket[bytes], authenticator: Authenticator | None) -> None:
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], authenticator: Authenticator | None
+    ) -> None:
         self.routes: dict[bytes, bytes] = {}
         self.origin = self._plain_origin if authenticator is None else self._secured_origin
         self._socket = socket
         self._authenticator = authenticator
-        self._monitor = open_monitor(socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
+        self._monitor = open_monitor(context, socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
         self._names = count()
         self._origins: dict[_Sender, ClientOrigin] = {}
         self._senders_by_descriptor: dict[int, list[_Sender]] = {}

@@ -83,10 +83,12 @@ def has_message(socket: zmq.Socket[bytes]) -> bool:
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
 
 
-def open_monitor(socket: zmq.Socket[bytes], port: str, events: int) -> zmq.Socket[bytes]:
+def open_monitor(
+    context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], port: str, events: int
+) -> zmq.Socket[bytes]:
     """Return a socket that receives ``events`` of the listening ``socket``. A socket can have only one monitor."""
     # libzmq's I/O thread blocks while a monitor is full, so there is no high-water mark.
-    monitor: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
+    monitor = context.socket(zmq.PAIR)
     monitor.setsockopt(zmq.RCVHWM, 0)
     address = f"inproc://monitor-{port}"
     socket.monitor(address, events)

@@ -99,7 +99,7 @@ class ZmqTransport:
                 self._authenticator.guard(self._client_socket, "client")
                 self._authenticator.guard(self._peer_socket, "peer")
                 self._authenticator.guard(publisher, "gossip")
-            self._connections = ClientConnections(self._client_socket, self._authenticator)
+            self._connections = ClientConnections(self._context, self._client_socket, self._authenticator)
             bind(self._client_socket, listen.client, "client")
             bind(self._peer_socket, listen.peer, "peer")
             bind(publisher, listen.gossip, "gossip")
