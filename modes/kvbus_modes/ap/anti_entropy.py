@@ -317,6 +317,10 @@ class AntiEntropy:
     def _give_changed(self, head: bytes) -> Work:
         name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
         lacks = frames.LACKS if self._replica.is_filling else b""
+        try:
+            self._replica.multi_get(sorted(keys))
+        except CorruptionError:
+            lacks = frames.LACKS
         yield from self._give(sorted(keys))
         return name + lacks
 

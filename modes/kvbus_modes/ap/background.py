@@ -17,7 +17,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.wire.peer_frames import Head, pack_head
-from kvbus_modes.ap.exchange_frames import ANSWER, CANNOT_READ, IN_WORK, REQUESTS, URGENT
+from kvbus_modes.ap.exchange_frames import ANSWER, CANNOT_READ, CORRUPT, IN_WORK, REQUESTS, URGENT
 
 
 class Ask(NamedTuple):
@@ -38,6 +38,10 @@ Work: TypeAlias = Generator[Ask | None, bytes, bytes]
 
 class UnreadableThere(Exception):
     """The peer cannot read its copy of what it was asked about, or cannot store what it is sent."""
+
+
+class CorruptThere(UnreadableThere):
+    """The peer's replica is corrupt, so asking it again does not help."""
 
 
 EASY_SECONDS, URGENT_SECONDS = 0.02, 0.006
@@ -77,6 +81,8 @@ class Background:
         self._far_turn = 0.0
         # Work sets it when it has changed what is stored here: the step then asks for a commit.
         self.has_written = False
+        # Events for the node's log, which work adds and the step passes on.
+        self.traces: list[tuple[str, dict[str, object]]] = []
         # By the request that each waits for.
         self.open: dict[BatchId, _Task] = {}
 
@@ -106,7 +112,7 @@ class Background:
             return
         del self.open[batch]
         if head.kind == ANSWER and head.flags & CANNOT_READ:
-            task.resume = partial(task.work.throw, UnreadableThere())
+            task.resume = partial(task.work.throw, CorruptThere() if head.flags & CORRUPT else UnreadableThere())
         else:
             task.resume = partial(task.work.send, payload)
         if self._is_held(task, now):
@@ -174,10 +180,13 @@ class Background:
         except (CorruptionError, UnreadableThere) as error:
             out.trace("copy_not_compared", peer=task.peer, reason=str(error))
             if task.answers is not None:
-                self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, CANNOT_READ)
+                flags = CANNOT_READ | CORRUPT * isinstance(error, CorruptionError)
+                self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, flags)
             return
         finally:
             out.commit, self.has_written = out.commit or self.has_written, False
+            out.traces += self.traces
+            self.traces.clear()
         if asked is None or not asked.waits:
             self._ready.append(task)
             # What is urgent does not wait longer because others take turns with it.

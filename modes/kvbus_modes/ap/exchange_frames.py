@@ -29,6 +29,8 @@ IN_WORK = 1
 """Flag of ANSWER: it is still being made."""
 CANNOT_READ = 2
 """Flag of ANSWER: the copy that was asked about is damaged."""
+CORRUPT = 4
+"""Flag of ANSWER, with CANNOT_READ: the cause is corruption, and not another epoch or a full disk."""
 NAME_BYTES = 16
 """Of a list of written keys."""
 LACKS = b"\1"

@@ -16,9 +16,10 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.anti_entropy import AntiEntropy
-from kvbus_modes.ap.background import Ask, Background, UnreadableThere, Work, asking
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
+from kvbus_modes.ap.background import Ask, Background, CorruptThere, UnreadableThere, Work, asking
+from kvbus_modes.ap.frames import that_fit
 from kvbus_modes.ap.replica import Replica
+from kvbus_modes.ap.salvage import send_readable, write_to
 
 _NAME = "fallback copies"
 _BATCH_KEYS = 128
@@ -110,11 +111,58 @@ class HandOff:
                 if head not in self._given:
                     continue
                 try:
-                    yield from self._hand_over(head)
+                    yield from self._hand_over_or_salvage(head)
                 except (CorruptionError, ReadOnly, UnreadableThere):
                     # It is tried again when something has changed; other partitions need not wait for it.
                     continue
         return b""
+
+    def _hand_over_or_salvage(self, head: bytes) -> Generator[Ask | None, bytes, None]:
+        try:
+            yield from self._hand_over(head)
+        except CorruptThere:
+            # A corrupt target cannot be compared with, so all owners are sent the records instead.
+            self._takers.pop(head, None)
+        except CorruptionError:
+            if head in self._owners:
+                yield from self.discard_corrupt(head, self._owners[head])
+                self._replica.changes.written.discard(head)
+                self._takers.pop(head, None)
+                self._given.pop(head, None)
+
+    def discard_corrupt(self, head: bytes, receivers: Sequence[NodeIndex]) -> Generator[Ask | None, bytes, None]:
+        """Send ``receivers`` every readable record of a corrupt partition, and then drop the partition here.
+
+        Raises:
+            UnreadableThere: a receiver is unreachable or refuses a record, or the partition's placement has changed.
+            ReadOnly: the disk is full.
+        """
+        changes, partition, before = self._replica.changes, partition_of_key(head), self._topology.state
+        if head in changes.watched or not receivers or mask_of(receivers) & ~self._links.reachable():
+            raise UnreadableThere
+        fresh = changes.watch(head)
+        try:
+            yield from send_readable(self._replica, head, receivers)
+            while True:
+                state = self._topology.state
+                if (state.owners[partition], state.goal[partition]) != (
+                    before.owners[partition],
+                    before.goal[partition],
+                ):
+                    raise UnreadableThere
+                if not fresh and self._replica.drop(head):
+                    break
+                chosen = sorted(fresh)[:_BATCH_KEYS]
+                found = dict(zip(chosen, that_fit(self._replica.present(chosen)), strict=False))
+                fresh.difference_update(found)
+                if keys := [key for key in found if found[key]]:
+                    yield from write_to(receivers, keys, list(filter(None, found.values())))
+                else:
+                    yield None
+        finally:
+            changes.watched.pop(head, None)
+        self._background.has_written = True
+        self._background.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
     def _give_up(self, head: bytes, taker: NodeIndex) -> Generator[Ask | None, bytes, None]:
         """Compare this copy with that of who took it over, and remove it but for what is written meanwhile."""
@@ -151,7 +199,7 @@ class HandOff:
             fresh.difference_update(found)
             keys, records = [key for key in found if found[key]], list(filter(None, found.values()))
             if keys:
-                yield from _write(keys, records, owners)
+                yield from write_to(owners, keys, records)
             if self._owners.get(head) != owners:
                 fresh.update(found)
                 return
@@ -189,7 +237,7 @@ class HandOff:
             is_empty = False
             records = [record for record in that_fit([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]
-            yield from _write(keys, records, receivers)
+            yield from write_to(receivers, keys, records)
             self._metrics.hint_replays_total += len(keys) * len(receivers)
             if self._owners.get(head) != owners:
                 # It has moved meanwhile, perhaps to this node.
@@ -212,10 +260,3 @@ class HandOff:
             # A link that has changed since this began has ended the pauses.
             pause = min(self._next.get(head, _AT_ONCE)[1] * 2, _LONGEST_PAUSE_SECONDS)
             self._next[head] = self._now + pause, pause
-
-
-def _write(keys: list[bytes], records: list[bytes], owners: Sequence[NodeIndex]) -> Generator[Ask, bytes, None]:
-    for owner in owners:
-        refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), owner)
-        if any(refused[:4]):
-            raise UnreadableThere

@@ -12,10 +12,12 @@ from itertools import islice
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.merkle import Tree
 from kvbus.core.metrics import Metrics
+from kvbus.errors import CorruptionError
 from kvbus_modes.ap import exchange_frames as frames
 from kvbus_modes.ap.background import Ask, UnreadableThere
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
 from kvbus_modes.ap.replica import Replica
+from kvbus_modes.ap.salvage import send_readable
 
 _BATCH_KEYS = 256
 """How many records go in one WRITE: about a millisecond of work for each of the two nodes."""
@@ -46,9 +48,18 @@ def give(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> G
     """Send the peer all records whose keys begin with ``head``, in frames of at most ``frame_bytes`` unless that is 0.
 
     Raises:
-        CorruptionError: a part of the copy is damaged.
+        CorruptionError: a part of the replica is corrupt; the peer has acknowledged all readable records.
         UnreadableThere: the peer stores nothing.
     """
+    try:
+        yield from _give_intact(replica, head, metrics, frame_bytes)
+    except CorruptionError:
+        # This starts over because the peer cannot check by a comparison that the earlier frames were stored.
+        yield from send_readable(replica, head, [None], frame_bytes)
+        raise
+
+
+def _give_intact(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> Generator[Ask, bytes, None]:
     start, turns, count = head, 0, _BATCH_KEYS
     while pairs := replica.slice(start, count):
         turns += 1
