@@ -33,7 +33,7 @@ class Moving:
         store: Callable[[int, GroupLog, int], object],
     ) -> None:
         topology = self._topology = context.topology
-        self._me = context.me
+        self._me, self._links = context.me, context.links
         self._groups = groups
         self._snapshots = snapshots
         self._new_group, self._log_of = new_group, log_of
@@ -129,10 +129,22 @@ class Moving:
 
     def has_copied(self, partition: int) -> bool:
         """Say whether the replica that belongs to a partition, if any, is here but for its last entries."""
-        if self.taking.has_copied(partition):
+        if self.taking.has_copied(partition) and self._keeps_quorum(partition):
             self._offered.add(partition)
             return True
         return self._topology.raft_group_of[partition] != partition
+
+    def _keeps_quorum(self, number: int) -> bool:
+        """Return whether a group can still commit once this node is a member.
+
+        An additional member raises the majority, but starts as a learner, which counts only if all members respond.
+        """
+        state, members = self._topology.state, self._topology.raft_voters[number]
+        if any(owner not in state.goal[number] for owner in state.owners[number]):
+            # This node replaces an owner, so the group keeps its size.
+            return True
+        reachable = sum(self._links.reachable() >> member & 1 for member in members)
+        return reachable >= min(len(members), (len(members) + 1) // 2 + 1)
 
     def has_taken(self, partition: int) -> bool:
         """Say whether the replica that belongs to a partition, if any, takes part here."""
