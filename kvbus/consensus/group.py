@@ -106,6 +106,8 @@ class Group:
     def tick(self, now: float, out: Output) -> float:
         """Do what is due, as at times and after new reads: beat, stand, step down; return when the next thing is."""
         self._offer(out)
+        if self.log.pins:
+            self._move_pins(now)
         lead = self.lead
         if lead is None:
             if now >= self._stand_at:
@@ -118,6 +120,14 @@ class Group:
             self._admit_others(lead, now, out)
             self._tally(out)
         return self._stand_at if self.lead is None else self.lead.beat_at
+
+    def _move_pins(self, now: float) -> None:
+        """Let the pin of a follower's snapshot advance while the follower catches up from the log."""
+        followers = {} if self.lead is None else self.lead.followers
+        for peer, (index, _) in list(self.log.pins.items()):
+            if peer in followers and followers[peer].match > index:
+                self.log.pin(peer, followers[peer].match, now)
+        self.log.expire_pins(now)
 
     def persisted(self, lsn: Lsn, now: float, out: Output) -> None:
         """Take note that the node's log is durable up to ``lsn``."""

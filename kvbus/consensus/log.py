@@ -14,6 +14,8 @@ from kvbus.ports.raft_log import HardState, RaftLog
 _ENTRY_BYTES = 64
 """What an entry takes in memory beside its bytes."""
 _TRIMMED_ENTRIES, _TRIMMED_BYTES = 128, 256 << 10
+_PIN_SECONDS = 10.0
+"""How long entries are kept for a node whose transfer makes no progress."""
 _VOTERS = 1 << 31
 """Groups from here on have no log: each one's state marks the replica of the group below as a voter."""
 _TAKEOVERS = 1 << 30
@@ -38,8 +40,8 @@ class GroupLog:
         self.learner = 0
         # What was appended since somebody last set this to 0.
         self.fresh_bytes = 0
-        # By node that copies this replica, how far it is: without what follows it would need snapshot after snapshot.
-        self.copied_up_to: dict[NodeIndex, int] = {}
+        # By node that copies this replica: the index after which it needs the entries, and when it last made progress.
+        self.pins: dict[NodeIndex, tuple[int, float]] = {}
         self.reload()
 
     def reload(self) -> None:
@@ -274,22 +276,39 @@ class GroupLog:
             self.first = index + 1
             self.size_bytes -= gone_bytes
 
+    def pin(self, peer: NodeIndex, index: int, now: float) -> None:
+        """Keep the entries after ``index`` for ``peer``, which would otherwise need one snapshot after another."""
+        self.pins[peer] = index, now
+
+    def expire_pins(self, now: float) -> None:
+        """Release the pins of transfers that have stalled, or whose entries are gone."""
+        self.pins = {
+            peer: (index, at)
+            for peer, (index, at) in self.pins.items()
+            if now < at + _PIN_SECONDS and index >= self.first - 1
+        }
+
+    @property
+    def unpinned(self) -> int:
+        """The index up to which entries are applied and no transfer needs them."""
+        return min([self.applied, *(index for index, _ in self.pins.values())])
+
     def let_go(self, dispensable: int) -> None:
         """Keep no entries up to ``dispensable``, which no replica needs: many at a time, or large ones."""
         enough = self.first + (_TRIMMED_ENTRIES if self.size_bytes < _TRIMMED_BYTES else 0)
-        if dispensable >= enough and (index := min(dispensable, self.applied, *self.copied_up_to.values())) >= enough:
+        if dispensable >= enough and (index := min(dispensable, self.unpinned)) >= enough:
             # A full disk has no room for the note; the entries can stay.
             with suppress(ReadOnly):
                 self.trim(index)
 
-    def halve(self) -> None:
-        """Keep the newer half, by size, of the entries, and all that this replica has not applied.
+    def halve(self, limit: int) -> None:
+        """Trim the older half of the entries by size, but none after ``limit``, which must be applied.
 
         Raises:
             ReadOnly: the disk is full; nothing changed.
         """
         index, left_bytes = self.first - 1, self.size_bytes // 2
-        for entry in self.entries(self.first, max(min(self.applied, self.last), index)):
+        for entry in self.entries(self.first, max(min(limit, self.last), index)):
             if left_bytes <= 0:
                 break
             left_bytes -= len(entry) + _ENTRY_BYTES

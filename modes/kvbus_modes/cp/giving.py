@@ -19,7 +19,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import giver_of, moving
+from kvbus.core.topology.changes import giver_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
@@ -122,7 +122,7 @@ class Giving:
                 return False
             self._begin_snapshot(peer, number, group, now, out)
             return True
-        log.copied_up_to[peer] = at
+        log.pin(peer, at, now)
         entries = log.entries(at + 1, min(log.last, at + _MOST_ENTRIES))
         if sum(map(len, entries)) > _MOST_BYTES:
             entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
@@ -145,14 +145,8 @@ class Giving:
         return log.is_whole
 
     def follow(self) -> None:
-        """Let go of replicas whose takers have everything, and of entries that were kept for takers."""
-        moves, coming = (
-            self._topology.state.moves,
-            {(number, taker) for number, _, taker in moving(self._topology.state)},
-        )
-        for number, group in self._groups.items():
-            copied = group.log.copied_up_to
-            group.log.copied_up_to = {peer: index for peer, index in copied.items() if (number, peer) in coming}
+        """Release the replicas whose targets have everything."""
+        moves = self._topology.state.moves
         for number in list(self.stopped):
             if number not in moves or moves[number].giver != self._me:
                 del self.stopped[number]
@@ -215,6 +209,7 @@ class Giving:
             return False
         sending = self._sending[2]
         sending.sent_at = now
+        sending.group.log.pin(peer, sending.place.last, now)
         if asked.snapshot == sending.place.last and asked.parts == sending.place.part:
             return True
         if asked.snapshot == sending.place.last and asked.parts == sending.place.part + 1 and not sending.is_last:
@@ -233,7 +228,7 @@ class Giving:
         sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))
         sending.sent_at = now
         self._sending = number, peer, sending
-        group.log.copied_up_to[peer] = sending.place.last
+        group.log.pin(peer, sending.place.last, now)
         self._payload = b"\1" + sending.next_part(is_small=True)
         self._send(peer, number, self._payload, out)
 

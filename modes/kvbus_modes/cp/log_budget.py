@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from kvbus.consensus.log import GroupLog
@@ -10,21 +10,33 @@ from kvbus.errors import ReadOnly
 
 _MOST_BYTES = 24 << 20
 """Of all groups' entries together."""
+_MOST_PINNED_BYTES = 256 << 20
+"""Of the logs that hold the writes made during a snapshot transfer, together."""
 
 
 def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
-    """Halve the largest logs until all of them fit; who lacks what is gone gets a snapshot.
+    """Halve the largest logs until all of them fit; a replica that lacks trimmed entries gets a snapshot.
 
-    Return whether they fit: what this node has not applied stays.
+    Logs that a transfer has pinned have a budget of their own, so that they do not displace other groups' entries.
+    Return whether the logs fit: entries that this node has not applied stay.
     """
-    largest = sorted(logs, key=lambda log: log.size_bytes, reverse=True)
-    excess_bytes = sum(log.size_bytes for log in largest) - _MOST_BYTES
-    for log in largest:
+    pinned: list[GroupLog] = []
+    others: list[GroupLog] = []
+    for log in logs:
+        (pinned if log.pins else others).append(log)
+    _shrink(pinned, _MOST_BYTES, lambda log: log.unpinned)
+    pinned_fit = _shrink(pinned, _MOST_PINNED_BYTES, lambda log: log.applied)
+    return _shrink(others, _MOST_BYTES, lambda log: log.applied) and pinned_fit
+
+
+def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog], int]) -> bool:
+    excess_bytes = sum(log.size_bytes for log in logs) - most_bytes
+    for log in sorted(logs, key=lambda log: log.size_bytes, reverse=True):
         if excess_bytes <= 0:
             break
         before_bytes = log.size_bytes
         # A full disk has no room for the note, nor for more entries.
         with suppress(ReadOnly):
-            log.halve()
+            log.halve(limit(log))
         excess_bytes -= before_bytes - log.size_bytes
     return excess_bytes <= 0

@@ -30,6 +30,8 @@ from kvbus_modes.cp import frames
 
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
+_BACKLOG_BYTES, _HURRIED_PARTS = 16 << 20, 8
+"""Once the log is this large, writes are gaining on the snapshot, and each part is that many times its usual size."""
 _PATIENCE = 5.0
 """Seconds for which a leader waits for an answer, or after a failure."""
 
@@ -66,12 +68,14 @@ class Sending:
         """
         keys: list[bytes] = []
         records: list[bytes] = []
-        size, most_keys = 0, _SMALL_PART_KEYS if is_small else _PART_BYTES
-        while size < _PART_BYTES and len(keys) < most_keys and (found := next(self._records, None)):
+        scale = _HURRIED_PARTS if self.group.log.size_bytes >= _BACKLOG_BYTES else 1
+        size, most_bytes = 0, scale * _PART_BYTES
+        most_keys = scale * _SMALL_PART_KEYS if is_small else most_bytes
+        while size < most_bytes and len(keys) < most_keys and (found := next(self._records, None)):
             keys.append(found[0])
             records.append(found[1])
             size += len(found[0]) + len(found[1])
-        self.is_last = size < _PART_BYTES and len(keys) < most_keys
+        self.is_last = size < most_bytes and len(keys) < most_keys
         rest = _REST.pack(self._index_term, self.is_last)
         return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
 
@@ -149,6 +153,7 @@ class Snapshots:
         place = Place(*_PLACE.unpack(payload))
         if place != sending.place:
             return
+        sending.group.log.pin(peer, place.last, now)
         if sending.is_last:
             self._end(now, rest=0.0)
         else:

@@ -27,6 +27,7 @@ from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.carry_frames import FINAL, FORGETFUL, LEADS, MORE, Ask, read_entries
+from kvbus_modes.cp.log_budget import keep_within_budget
 from kvbus_modes.cp.snapshots import Snapshots, read_part
 
 _ASK_SECONDS = 1.0
@@ -126,6 +127,7 @@ class Taking:
                 self._ask(number, copy, now, out)
         for number in done:
             del self.copies[number]
+        keep_within_budget(copy.log for copy in self.copies.values())
         return done
 
     def _choose_source(self, copy: Copy, sources: Sequence[NodeIndex], now: float) -> None:
