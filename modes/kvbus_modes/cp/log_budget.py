@@ -17,16 +17,17 @@ _MOST_PINNED_BYTES = 256 << 20
 def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
     """Halve the largest logs until all of them fit; a replica that lacks trimmed entries gets a snapshot.
 
-    Logs that a transfer has pinned have a budget of their own, so that they do not displace other groups' entries.
+    Entries that a transfer has pinned may exceed the budget, and they leave the other groups at least half of it.
     Return whether the logs fit: entries that this node has not applied stay.
     """
     pinned: list[GroupLog] = []
     others: list[GroupLog] = []
     for log in logs:
         (pinned if log.pins else others).append(log)
-    _shrink(pinned, _MOST_BYTES, lambda log: log.unpinned)
-    pinned_fit = _shrink(pinned, _MOST_PINNED_BYTES, lambda log: log.applied)
-    return _shrink(others, _MOST_BYTES, lambda log: log.applied) and pinned_fit
+    _shrink(pinned, _MOST_BYTES - sum(log.size_bytes for log in others), lambda log: log.unpinned)
+    left_bytes = max(_MOST_BYTES - sum(log.size_bytes for log in pinned), _MOST_BYTES // 2)
+    others_fit = _shrink(others, left_bytes, lambda log: log.applied)
+    return _shrink(pinned, _MOST_PINNED_BYTES, lambda log: log.applied) and others_fit
 
 
 def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog], int]) -> bool:
