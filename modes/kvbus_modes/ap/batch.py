@@ -30,7 +30,7 @@ _STEP_SHARE = 0.05
 """A deadline is kept to this part of itself, and to ``LOOK_SECONDS``."""
 DAMAGED_THERE = "another node's copy is damaged, or not filled yet"
 FILLING = "this node's data directory is new or restored and not filled yet"
-MOVING = "the data are moving to another node"
+MOVING = "a replica is still being moved or rebuilt"
 _NO_COLUMNS = RequestColumns("", "", DEFAULT_OPTIONS)
 
 

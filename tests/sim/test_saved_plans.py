@@ -1,0 +1,17 @@
+"""Every plan in ``plans/`` exposed a bug once, and is named after the situation that it creates."""
+
+from pathlib import Path
+
+import pytest
+
+from kvbus.torture.plan import read_plan
+from kvbus.torture.run import run_plan
+
+PLANS = sorted((Path(__file__).parent / "plans").glob("*.json"))
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+def test_a_plan_that_once_failed_passes(path):
+    result = run_plan(read_plan(path.read_text(encoding="utf-8")))
+    assert [f"{verdict.checker}: {verdict.reason}" for verdict in result.failed()] == []
+    assert result.operations > 0
