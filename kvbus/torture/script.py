@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import TypeAlias, cast
 
 from kvbus.client.operation import Operation
@@ -10,7 +11,7 @@ from kvbus.client.replies import GetReply, Outcome, PutReply
 from kvbus.sim.client import ClientShell
 from kvbus.sim.timeline import Timeline
 
-Step: TypeAlias = "float | Operation | Script"
+Step: TypeAlias = "float | Operation | list[Operation] | Script"
 Script: TypeAlias = Generator[Step, "Outcome | None", None]
 Reading: TypeAlias = Generator[Step, "Outcome | None", GetReply | None]
 Writing: TypeAlias = Generator[Step, "Outcome | None", PutReply | None]
@@ -32,6 +33,7 @@ class Runner:
     """Runs a script through one client.
 
     A script yields seconds to sleep, an operation whose outcome it wants, or another script that is to run beside it.
+    It may also yield a list of operations, which run concurrently, and then receives the list of their outcomes.
     """
 
     def __init__(self, timeline: Timeline, shell: ClientShell, script: Script) -> None:
@@ -48,8 +50,22 @@ class Runner:
         if isinstance(wanted, Operation):
             cast("Asked", wanted).resume = self._go_on
             self._shell.submit(wanted)
+        elif isinstance(wanted, list):
+            self._run_together(wanted)
         elif isinstance(wanted, Generator):
             Runner(self._timeline, self._shell, wanted)
             self._go_on(None)
         else:
             self._timeline.at(self._timeline.now + wanted, lambda: self._go_on(None))
+
+    def _run_together(self, operations: list[Operation]) -> None:
+        outcomes: dict[int, Outcome] = {}
+
+        def settle(index: int, outcome: Outcome) -> None:
+            outcomes[index] = outcome
+            if len(outcomes) == len(operations):
+                self._go_on(cast("Outcome", [outcomes[each] for each in range(len(operations))]))
+
+        for index, operation in enumerate(operations):
+            cast("Asked", operation).resume = partial(settle, index)
+            self._shell.submit(operation)

@@ -73,11 +73,8 @@ class Watcher:
             operations = next(steps)
             while True:
                 self._take(told)
-                outcomes: list[Outcome] = []
-                for operation in operations:
-                    outcome = yield operation
-                    outcomes.append(cast("Outcome", outcome))
-                operations = steps.send(outcomes)
+                outcomes: object = (yield list(operations)) if operations else []
+                operations = steps.send(cast("list[Outcome]", outcomes))
         except ClientError:
             self._shunned.append(source.address)
             del self._followed[source]

@@ -46,7 +46,7 @@ def files(root: Path = CHECKOUT) -> list[Path]:
     found: list[Path] = []
     for folder, folders, names in os.walk(root):
         folders[:] = [f for f in folders if f == ".ci" or not (f.startswith(".") or f in _LEFT_OUT)]
-        found += [Path(folder, name) for name in names]
+        found += [Path(folder, name) for name in names if name != ".git"]
     return sorted(found)
 
 

@@ -33,6 +33,7 @@ _ELECTION_SECONDS = 4.0
 _REGISTER_CLIENTS = 3
 _EXPECTED_ERRORS = (
     "timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict", "unknown_keyspace",
+    "stale_epoch",
 )  # fmt: skip
 
 
