@@ -12,7 +12,7 @@ from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
-from kvbus.errors import BadRequest
+from kvbus.errors import BadRequest, NoQuorum
 
 MEMBER_OPERATIONS = ("admin.join", "admin.leave", "admin.weigh", "admin.keyspace")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -118,7 +118,21 @@ class Wishes:
             availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
         )
+        if mode == "cp" and all(each.mode != "cp" for each in keyspaces.values()):
+            self._require_raft_members(document)
         return changes.opened(document, keyspace)
+
+    def _require_raft_members(self, document: Document) -> None:
+        """Refuse to create the Raft groups while a member is down, because their first election needs every replica."""
+        owners = {node for row in document.owners for node in row}
+        required = [node for node in document.living() if node in owners or document.entries[node].member.witness]
+        absent = [document.entries[node].member.name for node in required if not self._links.reachable() >> node & 1]
+        if absent:
+            raise NoQuorum(
+                f"the first CP keyspace needs all members, and {', '.join(absent)} cannot be reached; start or "
+                "force-remove them, then try again; nothing was changed",
+                details={"required": len(required), "alive": len(required) - len(absent)},
+            )
 
 
 def _text(fields: Mapping[str, object], name: str, absent: str | None = None) -> str:

@@ -1,0 +1,33 @@
+"""New Raft groups need all of their members for the first election, so a member that is down must not block them."""
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+from tests.sim.test_lost_members import order
+from tests.sim.test_members import ask, refusal
+
+
+def without_n4(mode):
+    world = World(4, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=8)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.kill("n4")
+    world.timeline.run(3)
+    return world
+
+
+def test_the_first_cp_keyspace_is_refused_until_all_members_are_up():
+    world = without_n4("ap")
+    code, message = refusal(ask(world, "n1", "admin.keyspace", name="ledger", mode="cp"))
+    assert code == "no_quorum"
+    assert "n4" in message
+    world.start("n4")
+    world.settle()
+    order(world, "n1", "keyspace", name="ledger", mode="cp")
+
+
+def test_a_further_cp_keyspace_needs_only_a_majority():
+    world = without_n4("cp")
+    order(world, "n1", "keyspace", name="ledger", mode="cp")
+    world.timeline.run(5)
+    world.client("n1", keyspace="ledger").put(b"k", b"v")
+    assert world.client("n2", keyspace="ledger").get(b"k").values == [b"v"]
