@@ -1,9 +1,11 @@
 """New Raft groups need all of their members for the first election, so a member that is down must not block them."""
 
+import pytest
+
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from tests.sim.test_lost_members import order
-from tests.sim.test_members import ask, refusal
+from tests.sim.test_members import KEYS, ask, end_moves, refusal
 
 
 def without_n4(mode):
@@ -31,3 +33,21 @@ def test_a_further_cp_keyspace_needs_only_a_majority():
     world.timeline.run(5)
     world.client("n1", keyspace="ledger").put(b"k", b"v")
     assert world.client("n2", keyspace="ledger").get(b"k").values == [b"v"]
+
+
+@pytest.mark.parametrize(("nodes", "dead"), [(4, ["n4"]), (5, ["n4", "n5"])])
+def test_groups_that_never_had_a_leader_form_after_a_force_removal(nodes, dead):
+    world = World(nodes, seed=1, partitions=16)
+    world.settle()
+    order(world, "n1", "keyspace", name="ledger", mode="cp")
+    for name in dead:
+        world.kill(name)
+    world.timeline.run(10)
+    assert not all(world.processes[name].node.is_ready() for name in ("n1", "n2", "n3"))
+    order(world, "n1", "leave", name=",".join(dead), lost=True, force=True)
+    end_moves(world)
+    world.timeline.run(10)
+    assert all(world.processes[name].node.is_ready() for name in world.members())
+    client = world.client("n1", keyspace="ledger")
+    client.put_many(dict.fromkeys(KEYS, b"v"))
+    assert [client.get(key).values for key in KEYS] == [[b"v"]] * len(KEYS)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import Output
+from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.topology.changes import giver_of, wanted
 from kvbus.core.types import NodeIndex
@@ -129,10 +130,23 @@ class Moving:
 
     def has_copied(self, partition: int) -> bool:
         """Say whether the replica that belongs to a partition, if any, is here but for its last entries."""
-        if self.taking.has_copied(partition) and self._keeps_quorum(partition):
+        is_done = self.taking.has_copied(partition) or self._has_nothing_to_copy(partition)
+        if is_done and self._keeps_quorum(partition):
             self._offered.add(partition)
             return True
         return self._topology.raft_group_of[partition] != partition
+
+    def _has_nothing_to_copy(self, number: int) -> bool:
+        """Return whether this node replaces a force-removed owner, and no remaining owner can supply the data.
+
+        A group of learners, such as one that never had a leader, cannot elect one until every member responds. This
+        node therefore joins as an empty learner. Such an election needs the vote of every member, so the most complete
+        log wins.
+        """
+        copy, owners = self.taking.copies.get(number), mask_of(self._topology.owners[number])
+        if copy is None or copy.is_moving or copy.is_corrupt or not owners & ~self._topology.living:
+            return False
+        return copy.empty_sources != 0 and not owners & self._topology.living & ~copy.empty_sources
 
     def _keeps_quorum(self, number: int) -> bool:
         """Return whether a group can still commit once this node is a member.

@@ -44,12 +44,14 @@ class Copy:
     earlier start has offered to take it over, and may have taken part in its group since. ``giver`` is the node
     that gives the replica away, and ``source`` the node that is being asked. ``is_substituted``: another owner has
     supplied all committed entries. ``is_corrupt``: the data here cannot be read and have to be copied again.
+    ``empty_sources`` has a bit for each node whose last answer was that it cannot supply the data.
     """
 
     __slots__ = (
         "ask_at",
         "commit",
         "done_at",
+        "empty_sources",
         "giver",
         "is_corrupt",
         "is_final",
@@ -74,7 +76,7 @@ class Copy:
         self.commit = log.applied
         self.ask_at = 0.0
         self.is_near = self.is_final = self.is_forgetful = self.is_source_empty = False
-        self.snapshot = self.parts = 0
+        self.snapshot = self.parts = self.empty_sources = 0
         # What must be durable before this replica takes part.
         self.done_at: Lsn | None = None
 
@@ -179,6 +181,7 @@ class Taking:
                 copy.ask_at = now + _PAUSE_SECONDS
             else:
                 self._take_entries(number, copy, payload, now)
+            copy.empty_sources = copy.empty_sources & ~(1 << peer) | copy.is_source_empty << peer
             out.commit = True
         if copy.ask_at <= now:
             self._ask(number, copy, now, out)
