@@ -139,6 +139,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity) -> He
         epoch=topology.epoch,
         agreement=config.agreement(),
         copy_of=identity.copy_of,
+        former_ids=identity.former_ids,
     )
 
 

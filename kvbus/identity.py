@@ -69,6 +69,8 @@ class NodeIdentity:
     joined: bool = False
     filling: bool = False
     copy_of: int = 0
+    former_ids: tuple[str, ...] = ()
+    """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
     """The consistency modes of keyspaces, where these are not ``ap``."""
     has_topology: bool = False
@@ -84,6 +86,7 @@ class NodeIdentity:
             joined=handshake.joined,
             filling=handshake.filling,
             copy_of=handshake.copy_of,
+            former_ids=handshake.former_ids,
         )
 
 
@@ -227,6 +230,7 @@ class IdentityFile:
             "joined": identity.joined,
             **({"filling": True} if identity.filling else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
+            **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
@@ -255,6 +259,7 @@ class IdentityFile:
                 joined=bool(fields.get("joined", True)),
                 filling=bool(fields.get("filling", False)),
                 copy_of=_whole(fields.get("copy_of", 0), _INCARNATION_BITS),
+                former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
                 file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),

@@ -12,6 +12,8 @@ from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 
 INCARNATION_SECONDS = 15
 """A new data directory's first incarnation is the time since 2025 in these."""
+_MAX_FORMER_IDS = 32
+"""Keeps a hello well below its size limit."""
 
 
 class Known(NamedTuple):
@@ -40,6 +42,9 @@ class Handshake:
     are ``joined``, whether a peer has ever accepted this node with the data directory that it has, and ``filling``,
     whether it was told that and has not got everything back yet. A copy of a data directory, put in its place, lacks
     what came after it if the member was started since: then peers have met a later incarnation than it knows of.
+
+    ``former_ids`` is durable too. It lists the ids of replaced data directories, and members pass it on in their
+    hellos. A restored backup is recognized by it even if no directory from the time of the backup is left.
     """
 
     def __init__(
@@ -61,6 +66,7 @@ class Handshake:
         self.filling = filling
         # Of which incarnation's directory this one is a copy, until a peer has heard it.
         self.copy_of = own.copy_of
+        self.former_ids = own.former_ids
         self._was_filled = False
         # The incarnations with which members came whose data directories replace others.
         self._replaced: dict[str, int] = {}
@@ -68,7 +74,7 @@ class Handshake:
     @property
     def own(self) -> Hello:
         """This node's own hello."""
-        return replace(self._own, joined=self.joined, epoch=self._epoch)
+        return replace(self._own, joined=self.joined, epoch=self._epoch, former_ids=self.former_ids)
 
     @property
     def _epoch(self) -> int:
@@ -119,7 +125,8 @@ class Handshake:
             )
         known = self.known.get(hello.name)
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
-        if are_strangers and min(hello.epoch, self._epoch) == 1:
+        is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
+        if are_strangers and not is_backup and min(hello.epoch, self._epoch) == 1:
             # One of two members may have a new data directory, and the other one knows it then. Once members have come
             # or gone both may, and one be a copy from before.
             return Refusal(
@@ -149,6 +156,8 @@ class Handshake:
             is_old_copy = 0 < hello.copy_of < known.incarnation
             if known.node_id != hello.node_id or not hello.joined or is_old_copy:
                 self._replaced[hello.name] = hello.incarnation
+        replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
+        self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
         self.known[hello.name] = Known(hello.node_id, hello.incarnation)
         return None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from kvbus.core.types import Epoch
 from kvbus.errors import PeerProtocolError
@@ -83,6 +83,8 @@ class Hello:
     """The member that it is meant for; empty if the sender does not say."""
     knows: str = ""
     """The id of that member's data directory as the sender has met it; empty if it has not."""
+    former_ids: tuple[str, ...] = ()
+    """The ids of data directories in the sender's cluster that have been replaced."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -121,6 +123,9 @@ def decode_hello(frame: bytes) -> Hello:
     joined = fields.get("joined", True)
     if type(joined) is not bool:
         raise PeerProtocolError("hello: joined must be true or false")
+    former_ids = fields.get("former_ids", [])
+    if type(former_ids) is not list or any(type(each) is not str for each in cast("list[object]", former_ids)):
+        raise PeerProtocolError("hello: former_ids must be a list of text")
     return Hello(
         version=numbers["version"],
         cluster=texts["cluster"],
@@ -133,6 +138,7 @@ def decode_hello(frame: bytes) -> Hello:
         copy_of=numbers["copy_of"],
         to=to,
         knows=knows,
+        former_ids=tuple(cast("list[str]", former_ids)),
     )
 
 
