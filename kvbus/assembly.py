@@ -227,6 +227,7 @@ def assemble(
         modes=served.modes,
         wishes=_wishes(config, context),
         metrics=metrics,
+        has_joined=bool(config.join),
     )
     node = Node(
         identity=Identity(

@@ -430,7 +430,7 @@ class World:
 
 
 def _member(name: str, sites: Sites | None) -> Member:
-    plain = Member(name=name, client=address_of(name), peer="", gossip="")
+    plain = Member(name=name, client=address_of(name), peer=name, gossip=name)
     return plain if sites is None else replace(plain, dc=sites.dcs[name], witness=name in sites.witnesses)
 
 

@@ -52,7 +52,10 @@ _GATHER_SECONDS = 30.0
 
 
 class Membership:
-    """Keeps ``topology`` at the newest document; ``save`` writes down what a node must never forget."""
+    """Keeps ``topology`` at the newest document; ``save`` writes down what a node must never forget.
+
+    ``has_joined`` says that the node got its first document from a member, and not from its configuration.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,9 @@ class Membership:
         modes: Mapping[str, Mode],
         wishes: Wishes,
         metrics: Metrics,
+        has_joined: bool = False,
     ) -> None:
+        self._has_joined = has_joined
         self._me = me
         self._topology = topology
         self._links = links
@@ -156,6 +161,9 @@ class Membership:
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
         deadline, self.due = now + deadline_ms / 1000, now
+        if call.op == "admin.join" and fields.get("preview") is not True and self._must_register_itself(wish):
+            self._asked.append((call, self._paxos.kept.document))
+            return
         apply: Callable[[Document], Document | None] = wish
         if fields.get("lost") is True and fields.get("force") is not True:
             removal = self._removals[call] = ForceRemoval(
@@ -174,6 +182,30 @@ class Membership:
         self._paxos.changes.append(Change(apply, partial(self._done, call), deadline))
         # This node's own wish has no deadline, and may wait for the very member that is to be given up.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
+
+    def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
+        """Return whether a join only gives a member a new voter name, and cannot be decided without that member.
+
+        The member then starts with the current document and proposes the change itself. It may have decided documents
+        alone before it lost its data directory, so every other member must confirm that it has no newer one.
+        """
+        document, reachable = self._paxos.kept.document, self._links.reachable()
+        absent = [node for node in document.living() if not reachable >> node & 1]
+        if len(absent) != 1:
+            return False
+        try:
+            after = join(document)
+        except ClientError:
+            # The proposal reports the error.
+            return False
+        node = absent[0]
+        if node not in document.voters() or after.entries[node].voter == document.entries[node].voter:
+            return False
+        if after.entries[node].member != document.entries[node].member:
+            return False
+        answers = {each: document.entries[each].voter for each in document.living() if each != node}
+        is_current = all(self._told.get(each) == document.epoch for each in answers if each != self._me)
+        return is_current and not document.is_decided_by(answers, after)
 
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
         self._removals.pop(call, None)
@@ -221,7 +253,8 @@ class Membership:
     def _look(self, now: float, out: Effects) -> None:
         """Wish for what this node is ready for, and tell those again who may not have heard."""
         document = self._paxos.kept.document
-        if document.epoch == 1:
+        if document.epoch == 1 and not self._has_joined:
+            # A node that joined under the first document registers itself, as it stores only later documents.
             return
         if now >= self._tell_at:
             self._tell_at = now + _TELL_AGAIN_SECONDS
