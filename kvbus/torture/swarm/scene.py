@@ -143,7 +143,7 @@ class SwarmScene:
             return
         self._connect()
         timeline.run(_ELECTION_SECONDS)
-        self._wait(_CONVERGENCE_SECONDS, lambda: all(each.ok is not False for each in self._convergence()))
+        self._wait(_CONVERGENCE_SECONDS, self._has_converged)
         for workload in self._workloads:
             workload.read_all()
         timeline.run(PATIENCE_SECONDS + _POLL_SECONDS)
@@ -235,6 +235,14 @@ class SwarmScene:
                 flaws.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
         reason = flaws[0] if flaws else "every keyspace kept its mode"
         return Verdict(checker="keyspaces", ok=not flaws, reason=reason, judged=len(self._operator.modes))
+
+    def _has_converged(self) -> bool:
+        """Return whether all hints have been handed off and the replicas of every partition are equal."""
+        running = [process for process in self._world.processes.values() if process.is_up]
+        modes = [mode for process in running for mode in process.node.modes.values()]
+        if any(mode.status().get("fallback_partitions") for mode in modes):
+            return False
+        return all(verdict.ok is not False for verdict in self._convergence())
 
     def _convergence(self) -> list[Verdict]:
         verdicts = ((name, digests_converged(self._world.digests(name))) for name in self._operator.modes)
