@@ -9,6 +9,8 @@ from random import Random
 
 from kvbus import __version__
 from kvbus.config import NodeConfig
+from kvbus.core.feature_gate import FeatureGate
+from kvbus.core.features import FEATURES
 from kvbus.core.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.held_operations import HeldOperations
 from kvbus.core.jobs import Job
@@ -140,6 +142,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity) -> He
         agreement=config.agreement(),
         copy_of=identity.copy_of,
         former_ids=identity.former_ids,
+        features=tuple(FEATURES),
     )
 
 
@@ -167,10 +170,15 @@ def _watches(context: ModeContext, served: ServedModes) -> Watches:
     )
 
 
-def _wishes(config: NodeConfig, context: ModeContext) -> Wishes:
+def _wishes(config: NodeConfig, context: ModeContext, gate: FeatureGate) -> Wishes:
     configured = config.configured or config.keyspaces
     return Wishes(
-        context.keyspaces, context.links, cluster=config.cluster, leader_dc=config.leader_dc, configured=configured
+        context.keyspaces,
+        context.links,
+        gate=gate,
+        cluster=config.cluster,
+        leader_dc=config.leader_dc,
+        configured=configured,
     )
 
 
@@ -216,6 +224,7 @@ def assemble(
     handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
         topology=topology,
     )  # fmt: skip
+    gate = FeatureGate(topology, links, handshake.features)
     held = HeldOperations(config.limits.pending_ops)
     membership = Membership(
         me=me,
@@ -225,7 +234,7 @@ def assemble(
         rng=Random(f"topology {config.name} {identity.node_id} {identity.incarnation}"),
         links=links,
         modes=served.modes,
-        wishes=_wishes(config, context),
+        wishes=_wishes(config, context, gate),
         metrics=metrics,
         has_joined=bool(config.join),
     )
@@ -253,6 +262,7 @@ def assemble(
         membership=membership,
         watches=_watches(context, served),
         readiness=readiness,
+        gate=gate,
         tells_digests=config.faults_enabled,
     )
     return Assembly(

@@ -115,7 +115,7 @@ class UnknownKeyspace(ClientError):
 
 
 class Unsupported(ClientError):
-    """The keyspace's mode does not have this operation or option."""
+    """The keyspace's mode does not have this operation or option, or a member's version does not."""
 
     code = "unsupported"
 

@@ -12,6 +12,7 @@ from math import inf
 
 from kvbus.core import faults
 from kvbus.core.digests import copy_digests
+from kvbus.core.feature_gate import FeatureGate
 from kvbus.core.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
@@ -82,6 +83,7 @@ class Node:
         membership: Membership | None = None,
         watches: Watches | None = None,
         readiness: Readiness | None = None,
+        gate: FeatureGate | None = None,
         open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None,
         tells_digests: bool = False,
     ) -> None:
@@ -105,6 +107,9 @@ class Node:
         self._membership = membership
         self._watches = watches
         self._readiness = readiness or Readiness(topology, links)
+        self._gate = gate
+        # Why a kind of operation is refused. It is empty unless a connected member runs an older version.
+        self._unsupported: dict[str, str] = {}
         self._open = open_keyspace
         self._tells_digests = tells_digests
         self._frame_modes = frame_modes
@@ -123,6 +128,8 @@ class Node:
             self.links.fenced(reason)
         if tick.links or tick.reached_by or tick.is_filling:
             self._readiness.take(tick)
+            if self._gate is not None:
+                self._unsupported = self._gate.refused_operations()
         is_about_members = bool(tick.links or tick.jobs)
         heard: NodeIndex | None = None
         for peer, frame in tick.frames:
@@ -175,6 +182,8 @@ class Node:
             self._hold(tick, out)
         if self.stopping or self._is_closed or self.links.rejected_reason:
             self._refuse(tick, out)
+        if self._unsupported:
+            self._refuse_unsupported(tick, out)
         if self._only is not None:
             self._only.step(tick, out)
             return
@@ -297,17 +306,16 @@ class Node:
             reason = f"no other node has taken this one in ({self.links.rejected_reason})"
         error = ShuttingDown(f"{reason}; ask another one")
         for columns in tick.requests:
-            for call, slot in zip(columns.calls, columns.slots, strict=True):
-                if not call.refuse(slot, error):
-                    continue
-                if call.is_divided:
-                    # Another part of it may have been done.
-                    out.reply(call)
-                else:
-                    out.fail(call, error)
+            _refuse_columns(columns, error, out)
         for scan in tick.scans:
             out.fail(scan.call, error)
         tick.requests, tick.scans = [], []
+
+    def _refuse_unsupported(self, tick: Tick, out: Effects) -> None:
+        for columns in tick.requests:
+            if reason := self._unsupported.get(columns.kind):
+                _refuse_columns(columns, Unsupported(reason), out)
+        tick.requests = [columns for columns in tick.requests if columns.kind not in self._unsupported]
 
     def _answer(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         call = request.call
@@ -431,3 +439,14 @@ class Node:
                 "scan_keys": limits.scan_keys,
             },
         }
+
+
+def _refuse_columns(columns: RequestColumns, error: ClientError, out: Effects) -> None:
+    for call, slot in zip(columns.calls, columns.slots, strict=True):
+        if not call.refuse(slot, error):
+            continue
+        if call.is_divided:
+            # Another part of it may have been done.
+            out.reply(call)
+        else:
+            out.fail(call, error)

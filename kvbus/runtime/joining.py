@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic, sleep
@@ -11,6 +12,7 @@ from uuid import uuid4
 import zmq
 
 from kvbus.config import NodeConfig
+from kvbus.core.features import FEATURES
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.errors import ClientError, ConfigError, error_from_map
 from kvbus.runtime.transport.authentication import Keys
@@ -20,6 +22,7 @@ from kvbus.wire.cbor import CborError, decode_map, dumps
 _PATIENCE_SECONDS = 12.0
 _PAUSE_SECONDS = 1.0
 _SAY_AGAIN_SECONDS = 30.0
+_NO_FEATURES_FIELD = re.compile(r"has no field \W?features")
 
 
 def joined(
@@ -33,22 +36,21 @@ def joined(
         ConfigError: the cluster refuses this node; the message names the fix.
     """
     me, voter = next(member for member in config.members if member.name == config.name), voter or uuid4().hex
-    request = dumps(
-        {
-            "id": 1, "op": "admin.join", "deadline_ms": int(_PATIENCE_SECONDS * 900),
-            "name": me.name, "client": me.client, "peer": me.peer, "gossip": me.gossip,
-            "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
-            "cluster": config.cluster, "leader_dc": config.leader_dc,
-            "keyspaces": {name: each.mode for name, each in config.keyspaces.items()},
-        }
-    )  # fmt: skip
+    request: dict[str, object] = {
+        "id": 1, "op": "admin.join", "deadline_ms": int(_PATIENCE_SECONDS * 900),
+        "name": me.name, "client": me.client, "peer": me.peer, "gossip": me.gossip,
+        "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
+        "cluster": config.cluster, "leader_dc": config.leader_dc,
+        "keyspaces": {name: each.mode for name, each in config.keyspaces.items()},
+        "features": list(FEATURES),
+    }  # fmt: skip
     told = dict[str, float]()
     keys = Keys(Path(config.keys)) if config.keys else None
     attempt = 0
     while True:
         for address in members:
             try:
-                reply = ask(address, request, keys, attempt, _PATIENCE_SECONDS)
+                reply = _ask_to_join(address, request, keys, attempt)
             except ClientError as error:
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
                     # An earlier version does not know the operation.
@@ -62,6 +64,17 @@ def joined(
                 log("not_joined_yet", {"asked": address, "reason": reason})
         pause(_PAUSE_SECONDS)
         attempt += 1
+
+
+def _ask_to_join(address: str, request: dict[str, object], keys: Keys | None, attempt: int) -> dict[str, object]:
+    """Send ``admin.join``, and repeat it without ``features`` if the member is too old to know that field."""
+    try:
+        return ask(address, dumps(request), keys, attempt, _PATIENCE_SECONDS)
+    except ClientError as error:
+        if not _NO_FEATURES_FIELD.search(str(error)):
+            raise
+    older = {name: value for name, value in request.items() if name != "features"}
+    return ask(address, dumps(older), keys, attempt, _PATIENCE_SECONDS)
 
 
 def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_seconds: float) -> dict[str, object]:

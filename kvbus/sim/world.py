@@ -12,6 +12,7 @@ from typing import cast
 from kvbus.client.machine import Routing
 from kvbus.config import Listen, NodeConfig
 from kvbus.core.digests import copy_digests
+from kvbus.core.features import FEATURES
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.partition_spec import Way, parted_ways
 from kvbus.core.placement.ring import key_hash, partition_of
@@ -173,7 +174,7 @@ class World:
                     client.move_to(process.index)
             then()
 
-        self.change_members("admin.join", fields, start, via=via, refused=refused)
+        self.change_members("admin.join", {**fields, "features": list(FEATURES)}, start, via=via, refused=refused)
 
     def change_members(
         self,

@@ -62,6 +62,8 @@ class Handshake:
         self._topology = topology
         self._ids = dict(members)
         self.known = dict(known)
+        # The features in each member's latest accepted hello.
+        self.features: dict[str, tuple[str, ...]] = {}
         self.joined = joined
         self.filling = filling
         # Of which incarnation's directory this one is a copy, until a peer has heard it.
@@ -85,6 +87,7 @@ class Handshake:
         for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
             del self.known[name]
             self._replaced.pop(name, None)
+            self.features.pop(name, None)
         self._ids = dict(self._members)
 
     def hello_to(self, member: str) -> Hello:
@@ -123,6 +126,11 @@ class Handshake:
                 f"{hello.name} was configured with other members, partitions, replicas or keyspaces than {own.name}; "
                 "make [cluster] and [keyspaces] equal on all nodes"
             )
+        needed = () if self._topology is None else self._topology.state.features
+        if missing := [feature for feature in needed if feature not in hello.features]:
+            return Refusal(
+                f"the cluster uses features that {hello.name} lacks ({', '.join(missing)}); upgrade kvbus there"
+            )
         known = self.known.get(hello.name)
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
         is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
@@ -159,6 +167,7 @@ class Handshake:
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
         self.known[hello.name] = Known(hello.node_id, hello.incarnation)
+        self.features[hello.name] = hello.features
         return None
 
     def _is_member(self, name: str) -> bool:

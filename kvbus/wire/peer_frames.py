@@ -6,6 +6,7 @@ Only the handshake is answered on the socket it arrived at.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from struct import Struct
 from typing import NamedTuple, cast
@@ -85,6 +86,8 @@ class Hello:
     """The id of that member's data directory as the sender has met it; empty if it has not."""
     former_ids: tuple[str, ...] = ()
     """The ids of data directories in the sender's cluster that have been replaced."""
+    features: tuple[str, ...] = ()
+    """The features that the sender supports."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -139,7 +142,16 @@ def decode_hello(frame: bytes) -> Hello:
         to=to,
         knows=knows,
         former_ids=tuple(cast("list[str]", former_ids)),
+        features=_features(fields),
     )
+
+
+def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
+    # Of the releases that send no features, those that send ``knows`` support incr.
+    found = fields.get("features", ["incr"] if "knows" in fields else [])
+    if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
+        raise PeerProtocolError("hello: features must be an array of text")
+    return tuple(cast("list[str]", found))
 
 
 def encode_welcome(own: Hello, *, fills: bool = False) -> bytes:

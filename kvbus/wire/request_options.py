@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvbus.core.features import gated_settings
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
@@ -40,9 +41,10 @@ _FIELDS: Mapping[str, frozenset[str]] = {
     **dict.fromkeys(_ADMIN_OPS, _COMMON),
     "admin.repair": _COMMON | {"partition"},
     "admin.join": _COMMON
-    | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter", "cluster", "leader_dc", "keyspaces"},
+    | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter", "cluster", "leader_dc", "keyspaces"}
+    | {"features"},
     "admin.leave": _COMMON | {"name", "lost", "force", "preview"},
-    "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts"},
+    "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts", *gated_settings()},
     "admin.weigh": _COMMON | {"name", "weight", "preview"},
     **{op: _COMMON | names for op, names in fault_requests.FIELDS.items()},
 }

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from kvbus.core.features import needed_by
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.topology.document import Document, Entry, Move, Rows
@@ -222,7 +223,8 @@ def opened(document: Document, keyspace: Keyspace) -> Document:
     if keyspace in document.keyspaces:
         return document
     others = [each for each in document.keyspaces if each.name != keyspace.name]
-    return replace(document.next(), keyspaces=(*others, keyspace))
+    features = tuple(sorted({*document.features, *needed_by(keyspace)}))
+    return replace(document.next(), keyspaces=(*others, keyspace), features=features)
 
 
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:

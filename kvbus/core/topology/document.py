@@ -12,17 +12,20 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 from zlib import crc32
 
+from kvbus.core.features import FEATURES, gated_settings, gated_values
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
 FORMAT = 1
+FORMAT_WITH_FEATURES = 2
+"""The format of a document that has ``features``. Versions that would ignore that field reject this format."""
 FIRST_EPOCH = Epoch(1)
 KEYSPACE_SETTINGS = ("name", "mode", "r", "w", "availability", "conflicts")
-"""What a document says of a keyspace."""
+"""The settings that a document has for every keyspace. Those of features are added where they are used."""
 Rows = tuple[tuple[NodeIndex, ...], ...]
 """By partition, its replicas in preference order."""
 
@@ -72,6 +75,8 @@ class Document:
     """Those that were added or changed since the cluster was made; the others are in each node's configuration."""
     raft_groups: int | None = None
     """How many Raft groups the partitions share; None: each has its own."""
+    features: tuple[str, ...] = ()
+    """The features that every member must support. None is ever removed, because stored data may depend on it."""
 
     def living(self) -> list[NodeIndex]:
         """Return the members that have not gone."""
@@ -140,7 +145,7 @@ class Document:
     def encode(self) -> bytes:
         """Encode for the disk and for other nodes."""
         fields = {
-            "format": FORMAT,
+            "format": FORMAT_WITH_FEATURES if self.features else FORMAT,
             "epoch": self.epoch,
             "members": [
                 {
@@ -160,6 +165,7 @@ class Document:
             "grown": self.grown,
             **({"keyspaces": [_keyspace_fields(each) for each in self.keyspaces]} if self.keyspaces else {}),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
+            **({"features": self.features} if self.features else {}),
         }
         return json.dumps({**fields, "check": _check(fields)}).encode()
 
@@ -168,15 +174,18 @@ def decode_document(data: bytes) -> Document:
     """Decode what :meth:`Document.encode` made.
 
     Raises:
-        ValueError: it is damaged, or of a later format.
+        ValueError: it is damaged, or has a format, feature or keyspace setting of a later version.
     """
     try:
         fields = cast("dict[str, object]", json.loads(data))
         check = fields.pop("check", None)
-        if fields["format"] != FORMAT:
+        if fields["format"] not in (FORMAT, FORMAT_WITH_FEATURES):
             raise ValueError(f"a topology document of format {fields['format']}; upgrade kvbus")
         if check != _check(fields):
             raise ValueError("the check fails")
+        features = tuple(cast("list[str]", fields.get("features", [])))
+        if unknown := [name for name in features if name not in FEATURES]:
+            raise ValueError(f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus")
         members = cast("list[dict[str, object]]", fields["members"])
         moves = cast("list[tuple[int, int, int | None, int]]", fields["moves"])
         return Document(
@@ -202,16 +211,22 @@ def decode_document(data: bytes) -> Document:
             grown=Epoch(int(cast("int", fields["grown"]))),
             keyspaces=tuple(_keyspace(each) for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))),
             raft_groups=cast("int | None", fields.get("raft_groups")),
+            features=features,
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"no topology document: {error!r}") from error
 
 
 def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:
-    return {name: getattr(keyspace, name) for name in KEYSPACE_SETTINGS}
+    return {name: getattr(keyspace, name) for name in KEYSPACE_SETTINGS} | gated_values(keyspace)
 
 
 def _keyspace(fields: Mapping[str, object]) -> Keyspace:
+    gated: dict[str, Any] = {name: value for name, value in fields.items() if name not in KEYSPACE_SETTINGS}
+    if unknown := [
+        f"{name} = {value!r}" for name, value in gated.items() if value not in gated_settings().get(name, ())
+    ]:
+        raise ValueError(f"keyspace {fields['name']} has unknown settings ({', '.join(unknown)}); upgrade kvbus")
     return Keyspace(
         name=str(fields["name"]),
         mode=str(fields["mode"]),
@@ -219,6 +234,7 @@ def _keyspace(fields: Mapping[str, object]) -> Keyspace:
         w=cast("int | str", fields["w"]),
         availability=str(fields["availability"]),
         conflicts=str(fields["conflicts"]),
+        **gated,
     )
 
 

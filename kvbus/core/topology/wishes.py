@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
+from typing import Any, cast
 
+from kvbus.core.feature_gate import FeatureGate
+from kvbus.core.features import gated_settings
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
-from kvbus.errors import BadRequest, NoQuorum
+from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
 MEMBER_OPERATIONS = ("admin.join", "admin.leave", "admin.weigh", "admin.keyspace")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -34,6 +38,7 @@ class Wishes:
         keyspaces: Mapping[str, Keyspace],
         links: Links,
         *,
+        gate: FeatureGate,
         cluster: str,
         leader_dc: str,
         configured: Mapping[str, Keyspace],
@@ -42,6 +47,7 @@ class Wishes:
         self._modes = {name: keyspace.mode for name, keyspace in configured.items()}
         self._keyspaces = keyspaces
         self._links = links
+        self._gate = gate
 
     def read(self, op: str, fields: Mapping[str, object]) -> Wish:
         """Return the requested change as a function of the document that it will change.
@@ -62,7 +68,7 @@ class Wishes:
             member = Member(
                 name=name, client=client, peer=peer, gossip=gossip, dc=dc, rack=rack, weight=_weight(fields)
             )
-            return partial(self._join, member, _text(fields, "voter"))
+            return partial(self._join, member, _text(fields, "voter"), _features(fields))
         if op == "admin.weigh":
             return partial(changes.weighed, name=name, weight=_weight(fields))
         return partial(changes.lost if fields.get("lost") is True else changes.leaving, name=name)
@@ -87,7 +93,11 @@ class Wishes:
             sections = ", ".join(f'[keyspaces.{name}] mode = "{mode}"' for name, mode in self._modes.items())
             raise BadRequest(f"the members' files have other keyspaces; write these and no others: {sections}")
 
-    def _join(self, member: Member, voter: str, document: Document) -> Document:
+    def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
+        if missing := [feature for feature in document.features if feature not in features]:
+            raise Unsupported(
+                f"the cluster uses features that {member.name} lacks ({', '.join(missing)}); upgrade kvbus there"
+            )
         node = document.named(member.name)
         if node is not None and self._links.reachable() >> node & 1:
             known = document.entries[node]
@@ -120,7 +130,14 @@ class Wishes:
         )
         if mode == "cp" and all(each.mode != "cp" for each in keyspaces.values()):
             self._require_raft_members(document)
-        return changes.opened(document, keyspace)
+        gated: dict[str, Any] = {
+            key: _one_of(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
+        }
+        after = changes.opened(document, replace(keyspace, **gated))
+        for feature in after.features:
+            if feature not in document.features:
+                self._gate.require(feature, document)
+        return after
 
     def _require_raft_members(self, document: Document) -> None:
         """Refuse to create the Raft groups while a member is down, because their first election needs every replica."""
@@ -163,3 +180,10 @@ def _weight(fields: Mapping[str, object]) -> float:
     if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MOST_WEIGHT:
         raise BadRequest("weight must be a positive number")
     return float(found)
+
+
+def _features(fields: Mapping[str, object]) -> list[object]:
+    found = fields.get("features", [])
+    if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
+        raise BadRequest("features must be an array of text")
+    return cast("list[object]", found)

@@ -1,0 +1,49 @@
+"""The features that some released version lacks. Source: PEER_PROTOCOL.md, "Features".
+
+An entry in ``FEATURES`` makes a node announce the feature and refuse its operations and settings until the other
+members have announced it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from kvbus.core.keyspace import Keyspace
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Feature:
+    """What a node may use only if the other members support it.
+
+    Attributes:
+        operations: Kinds of client operations, as in ``RequestColumns.kind``.
+        settings: Fields of ``Keyspace`` with their allowed values. The first value is the default, which describes
+            the behaviour of versions without the feature.
+    """
+
+    operations: tuple[str, ...] = ()
+    settings: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+
+
+FEATURES: dict[str, Feature] = {
+    "incr": Feature(operations=("incr",)),
+}
+"""The features of this version. Their names are sent to peers and stored, so they must never change."""
+
+
+def gated_settings() -> dict[str, tuple[str, ...]]:
+    """Return the allowed values of every keyspace setting that belongs to a feature."""
+    return {name: values for feature in FEATURES.values() for name, values in feature.settings.items()}
+
+
+def gated_values(keyspace: Keyspace) -> dict[str, object]:
+    """Return the settings of ``keyspace`` that belong to a feature and differ from their defaults."""
+    changed = [name for name, values in gated_settings().items() if getattr(keyspace, name) != values[0]]
+    return {name: getattr(keyspace, name) for name in changed}
+
+
+def needed_by(keyspace: Keyspace) -> list[str]:
+    """Return the features that a node needs to serve ``keyspace``."""
+    used = gated_values(keyspace)
+    return [name for name, feature in FEATURES.items() if any(setting in used for setting in feature.settings)]

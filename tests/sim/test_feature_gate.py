@@ -1,0 +1,117 @@
+"""Operations and keyspace settings that some members do not support."""
+
+import json
+from dataclasses import replace
+from zlib import crc32
+
+import pytest
+
+from kvbus import assembly
+from kvbus.core.features import FEATURES, Feature
+from kvbus.core.topology.document import decode_document
+from kvbus.sim.world import World
+from kvbus.wire.cbor import decode_map, dumps
+from kvbus.wire.peer_frames import HELLO, Hello, decode_hello
+from tests.sim.test_members import ask, refusal
+
+JOIN = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
+
+
+@pytest.fixture
+def old(monkeypatch):
+    """The nodes that announce no features at their next start. `conflicts` stands in for a new setting."""
+    names, hello = set(), assembly._hello
+    monkeypatch.setitem(FEATURES, "newest", Feature(settings={"conflicts": ("siblings", "newest")}))
+    monkeypatch.setattr(
+        assembly,
+        "_hello",
+        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name in names else {})),
+    )
+    return names
+
+
+def cluster():
+    world = World(3, seed=1, partitions=4)
+    world.settle()
+    assert ask(world, "n1", "admin.keyspace", name="bank", mode="cp")["ok"]
+    world.timeline.run(5)
+    return world
+
+
+def restart(world, name):
+    world.kill(name)
+    world.start(name)
+    world.timeline.run(5)
+
+
+def test_an_operation_is_refused_only_while_a_connected_member_lacks_it(old):
+    old.add("n3")
+    world = cluster()
+    code, message = refusal(ask(world, "n1", "incr", ks="bank", key=b"k"))
+    assert code == "unsupported"
+    assert "not supported by n3;" in message
+    assert ask(world, "n1", "put", ks="bank", key=b"other", value=b"v")["ok"]
+    world.kill("n3")
+    world.timeline.run(5)
+    assert ask(world, "n1", "incr", ks="bank", key=b"k")["ok"]
+    old.clear()
+    world.start("n3")
+    world.timeline.run(5)
+    assert ask(world, "n1", "incr", ks="bank", key=b"k")["ok"]
+    assert world.client(keyspace="bank").get(b"k").values == [b"2"]
+
+
+def test_a_setting_needs_every_member_connected_and_upgraded(old):
+    old.add("n3")
+    world = cluster()
+    code, message = refusal(ask(world, "n1", "admin.keyspace", name="new", conflicts="newest"))
+    assert (code, message.partition("; ")[2]) == ("unsupported", "upgrade kvbus on n3")
+    plain = ask(world, "n1", "admin.keyspace", name="new", conflicts="siblings")
+    assert json.loads(plain["document"])["format"] == 1
+    world.kill("n3")
+    code, message = refusal(ask(world, "n1", "admin.keyspace", name="new", conflicts="newest"))
+    assert (code, message.partition("; ")[2]) == ("unsupported", "start, reconnect or force-remove n3")
+    old.clear()
+    world.start("n3")
+    world.timeline.run(5)
+    document = json.loads(ask(world, "n1", "admin.keyspace", name="new", conflicts="newest")["document"])
+    assert (document["format"], document["features"]) == (2, ["newest"])
+
+
+def test_a_node_without_a_used_feature_can_neither_connect_nor_join(old):
+    world = cluster()
+    assert ask(world, "n1", "admin.keyspace", name="new", conflicts="newest")["ok"]
+    assert ask(world, "n1", "admin.keyspace", name="new", conflicts="siblings")["ok"]
+    restart(world, "n1")
+    old.add("n3")
+    restart(world, "n3")
+    assert [node["status"] == "up" for node in ask(world, "n1", "topology")["nodes"]] == [True, True, False]
+    code, message = refusal(ask(world, "n1", "admin.join", **JOIN))
+    assert code == "unsupported"
+    assert "n4 lacks (newest)" in message
+    assert refusal(ask(world, "n1", "admin.join", **JOIN, features="newest"))[0] == "bad_request"
+    assert ask(world, "n1", "admin.join", **JOIN, features=["newest", "later"])["ok"]
+
+
+def test_unknown_settings_and_features_are_rejected():
+    world = cluster()
+    code, message = refusal(ask(world, "n1", "admin.keyspace", name="new", colour="red"))
+    assert code == "bad_request"
+    assert "colour" in message
+    fields = json.loads(ask(world, "n1", "admin.keyspace", name="new")["document"])
+    del fields["check"]
+    coloured = [{**fields["keyspaces"][0], "colour": "red"}]
+    for change in ({"keyspaces": coloured}, {"format": 2, "features": ["colour"]}):
+        later = fields | change
+        later["check"] = f"{crc32(json.dumps(later, sort_keys=True).encode()):08x}"
+        with pytest.raises(ValueError, match=r"colour.*upgrade kvbus"):
+            decode_document(json.dumps(later).encode())
+
+
+@pytest.mark.parametrize(
+    ("absent", "features"), [((), ("a",)), (("features",), ("incr",)), (("features", "knows"), ())]
+)
+def test_the_features_of_releases_that_announce_none_are_inferred(absent, features):
+    hello = Hello(version=2, cluster="c", name="n", node_id="i", incarnation=1, epoch=1, agreement="a", features=("a",))
+    fields = {name: value for name, value in decode_map(hello.encode()[1:]).items() if name not in absent}
+    assert decode_hello(bytes([HELLO]) + dumps(fields)).features == features
