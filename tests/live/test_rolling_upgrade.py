@@ -1,0 +1,177 @@
+"""Rolling upgrades from earlier releases, which are extracted from the git history."""
+
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from time import monotonic, sleep
+
+import pytest
+
+from kvbus import Client
+from kvbus.errors import KvbusError, Unsupported
+from kvbus.local.folder import ClusterFolder
+from kvbus.local.launch import readiness, start_stopped
+from tests.live.local_cluster import LocalCluster
+from tests.live.ports import free_base_port
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+PREVIOUS = "6b94003"
+WITHOUT_INCR = "ba072fe"
+SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
+MIXED_SECONDS = 2
+
+
+@contextmanager
+def old_cluster(tmp_path, commit):
+    """Run three nodes of ``commit``. The cluster's own commands start nodes of the code under test."""
+    source, folder = tmp_path / commit, tmp_path / "c"
+    source.mkdir()
+    archive = subprocess.run(
+        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    assert archive.returncode == 0, f"this test needs a clone that has commit {commit}: {archive.stderr.decode()}"
+    subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
+    (tmp_path / "settings.toml").write_text(SETTINGS, encoding="utf-8")
+    path = os.pathsep.join(map(str, (source, source / "modes", source / "storage")))
+    up = ["cluster", "up", "--nodes", "3", "--base-port", str(free_base_port(4)), "--dir", str(folder)]
+    cluster = LocalCluster(folder)
+    try:
+        subprocess.run(
+            [sys.executable, "-m", "kvbus", *up, "--config", str(tmp_path / "settings.toml")],
+            cwd=source,
+            env={**os.environ, "PYTHONPATH": path},
+            check=True,
+        )
+        assert not any(is_upgraded(cluster, name) for name in cluster.names)
+        yield cluster
+    finally:
+        for name in cluster.names:
+            cluster.node(name).kill()
+
+
+def is_upgraded(cluster, name):
+    """Earlier releases reject the field before they look at the incomplete request."""
+    with cluster.connect(name) as wire:
+        return "name must be text" in wire.ask(op="admin.join", features=[])["error"]["message"]
+
+
+def upgrade(cluster, name, *, empty=False):
+    """Restart a node with the code under test, and wait for nothing but its /readyz."""
+    cluster.stop(name)
+    if empty:
+        shutil.rmtree(cluster.node(name).data_dir)
+        Path(cluster.node(name).data_dir).mkdir()
+    start_stopped(ClusterFolder(cluster.folder), name)
+    deadline = monotonic() + 60
+    while not (answer := readiness(cluster.node(name).http)).get("ready"):
+        assert monotonic() < deadline, f"{name} is not ready: {answer}"
+        sleep(0.02)
+    assert is_upgraded(cluster, name)
+
+
+@contextmanager
+def load(cluster, cp_keyspace="bank"):
+    """Run AP writes, CP writes and increments. None may fail or be lost, and no increment may be applied twice."""
+    failures, sums, written, is_over = [], [], {"default": {}, cp_keyspace: {}}, threading.Event()
+
+    def write(keyspace, client, key):
+        client.put(key, key)
+        written[keyspace][key] = [key]
+        assert client.get(key).values == [key]
+
+    def increment(_keyspace, client, _key):
+        sums.append(client.incr(b"counter"))
+
+    def run(number, operation, keyspace):
+        with Client(cluster.addresses, keyspace=keyspace) as client:
+            for step in count():
+                if is_over.wait(0.005):
+                    return
+                try:
+                    operation(keyspace, client, b"%d-%d" % (number, step))
+                except (KvbusError, AssertionError) as error:
+                    failures.append(f"{operation.__name__} in {keyspace}: {error!r}")
+
+    work = [(write, "default"), (write, cp_keyspace), (increment, cp_keyspace)] * 2
+    threads = [threading.Thread(target=run, args=(number, *each)) for number, each in enumerate(work)]
+    for thread in threads:
+        thread.start()
+    try:
+        sleep(MIXED_SECONDS)
+        yield
+    finally:
+        is_over.set()
+        for thread in threads:
+            thread.join()
+    assert failures == []
+    assert len(sums) > 100
+    assert sorted(sums) == list(range(1, len(sums) + 1))
+    with Client(cluster.addresses, keyspace=cp_keyspace) as client:
+        assert client.incr(b"counter", 0) == len(sums)
+    for keyspace, values in written.items():
+        assert len(values) > 100
+        with Client(cluster.addresses, keyspace=keyspace) as client:
+            assert [reply.values for reply in client.get_many(values)] == list(values.values())
+
+
+def upgrade_all(cluster):
+    for name in cluster.names:
+        upgrade(cluster, name)
+        sleep(MIXED_SECONDS)
+
+
+def test_no_operation_fails_during_a_rolling_upgrade(tmp_path):
+    with old_cluster(tmp_path, PREVIOUS) as cluster, load(cluster):
+        upgrade_all(cluster)
+
+
+def test_no_operation_fails_during_a_rolling_upgrade_after_a_topology_change(tmp_path):
+    with old_cluster(tmp_path, PREVIOUS) as cluster:
+        with cluster.connect("n1") as wire:
+            assert wire.ask(op="admin.keyspace", name="ledger", mode="cp")["ok"]
+        sleep(MIXED_SECONDS)
+        with load(cluster, "ledger"):
+            upgrade_all(cluster)
+
+
+def test_an_emptied_node_is_rebuilt_by_nodes_of_the_previous_release(tmp_path):
+    with old_cluster(tmp_path, PREVIOUS) as cluster, load(cluster):
+        # A new data directory is accepted only if its incarnation, which counts periods of 15 s, is higher.
+        sleep(30)
+        upgrade(cluster, "n3", empty=True)
+        upgrade(cluster, "n1")
+        sleep(MIXED_SECONDS)
+
+
+def test_a_node_joins_through_members_of_the_previous_release(tmp_path):
+    with old_cluster(tmp_path, PREVIOUS) as cluster, load(cluster):
+        cluster.command("add")
+        assert [is_upgraded(cluster, name) for name in cluster.names] == [False, False, False, True]
+        deadline = monotonic() + 120
+        with cluster.connect("n4") as wire:
+            while wire.ask(op="stats")["stats"]["moving_replicas"]:
+                assert monotonic() < deadline, "rebalancing has not finished"
+                sleep(0.2)
+
+
+def test_incr_is_refused_until_the_last_member_supports_it(tmp_path):
+    with old_cluster(tmp_path, WITHOUT_INCR) as cluster:
+        for upgraded, outdated in (("n1", "n2, n3"), ("n2", "n3")):
+            upgrade(cluster, upgraded)
+            deadline = monotonic() + 30
+            while readiness(cluster.node("n1").http)["members"] != dict.fromkeys(cluster.names, "up"):
+                assert monotonic() < deadline, "n1 is not connected to all members"
+                sleep(0.05)
+            with cluster.connect("n1") as wire:
+                error = wire.ask(op="incr", ks="bank", key=b"counter")["error"]
+            assert error["code"] == Unsupported.code
+            assert f"not supported by {outdated};" in error["message"]
+        upgrade(cluster, "n3")
+        with Client(cluster.addresses, keyspace="bank") as client:
+            assert [client.incr(b"%d" % number) for number in range(40)] == [1] * 40
