@@ -230,7 +230,8 @@ class World:
 
     def is_agreed(self) -> bool:
         """Say whether all members have the newest topology."""
-        return all(self.processes[name].topology.epoch == self.topology.epoch for name in self.members())
+        epoch, processes = self.topology.epoch, self.processes
+        return all(name in processes and processes[name].topology.epoch == epoch for name in self.members())
 
     def is_moving(self) -> bool:
         """Say whether data are on their way to other owners."""

@@ -47,8 +47,11 @@ class Losses:
         return any(other != name for other in self._pending)
 
     def can_lose(self, name: str) -> bool:
-        """Return whether every partition would keep a complete replica if the node lost its data."""
+        """Return whether every partition and the topology would survive if the node lost its data."""
         document = self._world.topology.state
+        if document.voters() == [document.named(name)] and not self._world.is_agreed():
+            # In a cluster of two, one member decides topology changes alone and may have their only record.
+            return False
         for partition, owners in enumerate(document.owners):
             move = document.moves.get(partition)
             complete = sum(not document.entries[owner].is_gone for owner in owners)

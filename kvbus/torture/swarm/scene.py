@@ -141,6 +141,8 @@ class SwarmScene:
         operator.restart_all()
         if not self._recover("after all nodes were restarted"):
             return
+        if not self._one_mode().passed:
+            return
         self._connect()
         timeline.run(_ELECTION_SECONDS)
         self._wait(_CONVERGENCE_SECONDS, self._has_converged)
@@ -159,7 +161,7 @@ class SwarmScene:
             Verdict(checker="recovered", ok=not self._stuck, reason=reason, judged=1),
             self._one_mode(),
         ]
-        if self._stuck:
+        if self._stuck or not verdicts[-1].passed:
             return tuple(verdicts)
         was_corrupted = any(fault.kind == "corrupt_table" for fault in self._plan.faults)
         verdicts += [
@@ -230,7 +232,8 @@ class SwarmScene:
         world, flaws = self._world, list[str]()
         running = [process for name in world.members() if (process := world.processes.get(name)) and process.is_up]
         for name, confirmed in self._operator.modes.items():
-            served = [each.node.keyspaces[name].mode for each in running if name in each.node.keyspaces]
+            keyspaces = [process.node.keyspaces.get(name) for process in running]
+            served = [each.mode if each else "missing" for each in keyspaces if each or not self._stuck]
             if len({*confirmed, *served}) > 1:
                 flaws.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
         reason = flaws[0] if flaws else "every keyspace kept its mode"
