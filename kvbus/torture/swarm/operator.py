@@ -309,8 +309,9 @@ class Operator:
             if not losses.can_lose(name) or not losses.have_caught_up(killed_at, without=name):
                 return False
             files = world.processes[name].disk.files
-            for path in sorted(path for path in files if path.startswith("log-0"))[-1:]:
-                files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data) - size_bytes))
+            # The newest segment may be a blank spare, and a segment may be padded with zeros.
+            for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
+                files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data.rstrip(b"\0")) - size_bytes))
             world.tell(name, "log truncated")
             losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
             losses.ap_deletes_after = world.timeline.now
