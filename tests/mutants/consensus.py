@@ -137,7 +137,7 @@ def forwarded_twice() -> None:
     original = CpMode._serve_forward
 
     def serve_forward(self: CpMode, *given: Any) -> None:
-        self._taken.clear()
+        self._forwards._windows.clear()
         original(self, *given)
 
     replace_method(CpMode, "_serve_forward", serve_forward)

@@ -27,10 +27,10 @@ def lost_dot() -> None:
     """The join of a record leaves one of its siblings' dots out."""
     original = siblings._joined
 
-    def joined(record: bytes) -> Context:
-        found = spans(record)
+    def joined(record: bytes, chosen: Sequence[siblings.Span] | None = None) -> Context:
+        found = spans(record) if chosen is None else chosen
         if len(found) < 2:
-            return original(record)
+            return original(record, chosen)
         contexts = [record[span.context_begin : span.value_begin] for span in found]
         return join_all(map(Context.from_bytes, contexts), [span.dot for span in found[1:]])
 
