@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants import consensus, dead_owners, makers, moves, storage, strangers, watching
+from tests.mutants import consensus, dead_owners, makers, moves, storage, strangers, swarm, watching
 
 CATALOGUE = [
     *makers.MUTANTS,
@@ -12,4 +12,5 @@ CATALOGUE = [
     *consensus.MUTANTS,
     *moves.MUTANTS,
     *watching.MUTANTS,
+    *swarm.MUTANTS,
 ]

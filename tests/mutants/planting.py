@@ -16,8 +16,8 @@ class Mutant:
     """One planted bug. ``what`` says in a few words what is wrong; ``plant`` breaks this process.
 
     ``by`` names the checkers that may claim to have caught it: a bug that only slows the cluster down, or makes a
-    machine fall over its own feet, has not shown what it was planted for. ``mode`` is the campaign's; a ``test`` (its
-    pytest address) is run in the campaign's place.
+    machine fall over its own feet, has not shown what it was planted for. ``mode`` and ``theme`` configure the
+    campaign. If ``test`` is a pytest node id, that test runs instead of the campaign.
     """
 
     name: str
@@ -25,6 +25,7 @@ class Mutant:
     plant: Callable[[], None]
     by: tuple[str, ...] = BROKEN_PROMISES
     mode: str = "ap"
+    theme: str | None = None
     test: str = ""
 
 

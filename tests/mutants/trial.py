@@ -20,7 +20,7 @@ def catch(mutant: Mutant, seeds: Sequence[int]) -> dict[str, object]:
     mutant.plant()
     if mutant.test:
         return _run_test(mutant)
-    campaign = Campaign(mode=mutant.mode, seeds=seeds)
+    campaign = Campaign(mode=mutant.mode, seeds=seeds, theme=mutant.theme)
     for seed in seeds:
         failed = [each for each in run_plan(campaign.plan(seed)).failed() if each.checker in mutant.by]
         if failed:

@@ -1,0 +1,76 @@
+"""Bugs that kvbus once had, and that need a combination of features which only the swarm theme draws."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from unittest.mock import patch
+
+from kvbus.core.topology import changes
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.wishes import Wish, Wishes
+from kvbus.core.types import NodeIndex
+from kvbus.torture.plan import SWARM
+from kvbus_modes.ap import moving
+from kvbus_modes.cp import counters
+from kvbus_modes.cp.entries import Change
+from kvbus_modes.cp.frames import Asked
+from tests.mutants.planting import Mutant, replace_function, replace_method
+
+
+def increment_id_expires() -> None:
+    """The id of an increment expires with its counter, so a repeated increment counts again."""
+    original = counters.increments
+
+    def increments(asked: Asked, ahead: counters.Ahead, time_ms: int) -> tuple[Change, counters.Numbers]:
+        with patch.object(counters, "_BEFORE_ANY_EXPIRY_MS", time_ms):
+            return original(asked, ahead, time_ms)
+
+    replace_function(original, increments)
+
+
+def keyspace_checked_too_early() -> None:
+    """A node validates a new keyspace when the request arrives, and ignores changes that are decided before it."""
+    original = Wishes.read
+
+    def read(self: Wishes, op: str, fields: Mapping[str, object]) -> Wish:
+        wish = original(self, op, fields)
+        if op != "admin.keyspace" or fields["name"] in self._keyspaces:
+            return wish
+
+        def add(document: Document) -> Document:
+            others = tuple(each for each in document.keyspaces if each.name != fields["name"])
+            with patch.object(self, "_keyspaces", {k: v for k, v in self._keyspaces.items() if k != fields["name"]}):
+                after = wish(replace(document, keyspaces=others))
+            return changes.opened(document, next(each for each in after.keyspaces if each.name == fields["name"]))
+
+        return add
+
+    replace_method(Wishes, "read", read)
+
+
+def corrupt_source_is_kept() -> None:
+    """An AP target keeps asking a corrupt source for a partition, although other owners have intact replicas."""
+    original = moving.Moving._giver
+
+    def giver(self: moving.Moving, partition: int) -> NodeIndex | None:
+        self._progress[partition].corrupt_peers.clear()
+        return original(self, partition)
+
+    replace_method(moving.Moving, "_giver", giver)
+
+
+MUTANTS = [
+    Mutant(
+        "incr-id-expires", "an increment's id expires with its counter", increment_id_expires,
+        by=("counted once",), theme=SWARM,
+    ),
+    Mutant(
+        "keyspace-mode-race", "one keyspace is added in two modes at once", keyspace_checked_too_early,
+        by=("keyspaces",), theme=SWARM,
+    ),
+    Mutant(
+        "corrupt-source-is-kept", "a rebalance waits for a corrupt source forever", corrupt_source_is_kept,
+        by=("recovered",), theme=SWARM,
+    ),
+]  # fmt: skip
