@@ -158,7 +158,8 @@ class Leader:
         beats: list[tuple[NodeIndex, Heartbeat]] = []
         for peer, follower in self.followers.items():
             known = min(commit, follower.match)
-            admitted = follower.learner if follower.is_in(known) else 0
+            # A delayed answer from before the follower's start can make it look admitted, so this is repeated anyway.
+            admitted = follower.start if follower.is_in(known) else 0
             beats.append((peer, Heartbeat(self.term, self.round, known, dispensable, admitted)))
         return beats
 

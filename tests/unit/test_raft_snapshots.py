@@ -160,3 +160,14 @@ def test_a_learner_that_is_admitted_votes_for_no_other_leader_of_its_term() -> N
     follower = Follower()
     follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner))
     assert (follower.group.log.learner, follower.group.log.vote) == (0, LEADER + 1)
+
+
+def test_a_learner_is_admitted_although_an_answer_from_before_its_start_arrives_late():
+    log, start = Follower(is_voter=True).group.log, 77
+    leader = Leader(log, [LEADER], 0.0)
+    assert leader.hears(LEADER, start, 1.0)
+    follower = leader.followers[LEADER]
+    follower.admitted_by = follower.match = 1
+    leader.hears(LEADER, 0, 1.1)
+    ((_, heartbeat),) = leader.beat(1.2, Timing(), commit=1)
+    assert heartbeat.admitted == start
