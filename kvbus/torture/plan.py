@@ -113,7 +113,7 @@ class Plan:
 
     @property
     def doubles(self) -> bool:
-        """Say whether messages may arrive twice, as on no real link: one forwarded put is then two versions."""
+        """Whether messages may arrive twice, which no real link does. A client's put can then create two versions."""
         return any(fault.told.get("duplicate") for fault in self.faults)
 
     def laid_out(self) -> Sites | None:

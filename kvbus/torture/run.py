@@ -100,7 +100,7 @@ def _keyspace(plan: Plan) -> Keyspace:
 
 
 def _limits(plan: Plan) -> Limits:
-    # Of a put that was forwarded twice the second one may be refused, and then its answer says that nothing was stored.
+    # If a put arrives twice, the duplicate may be refused, and its reply would claim that nothing was stored.
     return Limits() if plan.doubles else Limits(siblings=_SIBLINGS)
 
 
