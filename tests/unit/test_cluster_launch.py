@@ -62,7 +62,8 @@ def test_of_two_commands_that_start_a_node_at_once_one_does(tmp_path: Path, monk
 def test_a_new_directory_that_nobody_is_there_to_accept_is_told_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     node = LocalNode(name="n1", client="", peer="", gossip="", http="", pid=0, config="", data_dir="")
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
-        monkeypatch.setattr(launch, "readiness", lambda http: {"ready": False, "members": {"n1": "up", "n2": "down"}})
+        answer = {"ready": False, "members": {"n1": "up", "n2": "down"}, "reasons": {"not_accepted": "it is new"}}
+        monkeypatch.setattr(launch, "readiness", lambda http: answer)
         monkeypatch.setattr(launch, "_REFUSED_SECONDS", 0.0)
         with pytest.raises(launch.StartError, match="start another one first"):
             launch.wait_until_ready([launch.Started(node, process, 0)], [], lambda ready, count: None)

@@ -11,6 +11,7 @@ from kvbus.torture.campaign import parse_seeds
 from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import FAULT_FIELDS, Fault, Plan, read_plan
 from kvbus.torture.shrink import shrink
+from kvbus.torture.swarm.draw import draw_swarm_plan
 
 
 @pytest.mark.parametrize("seed", range(4 * len(THEMES)))
@@ -22,7 +23,16 @@ def test_a_plan_that_was_written_reads_back_equal(seed: int) -> None:
 
 def test_every_kind_of_fault_is_drawn_by_some_seed_but_for_the_jobs_own() -> None:
     drawn = {fault.kind for seed in range(200) for mode in ("ap", "cp") for fault in draw_plan(seed, mode=mode).faults}
+    drawn |= {fault.kind for seed in range(200) for fault in draw_swarm_plan(seed).faults}
     assert drawn == set(FAULT_FIELDS)
+
+
+def test_swarm_plans_read_back_equal_and_cover_every_cluster_shape():
+    plans = [draw_swarm_plan(seed) for seed in range(200)]
+    assert [read_plan(plan.to_json()) for plan in plans] == plans
+    assert {plan.mode for plan in plans} == {"ap", "cp", "both"}
+    assert {1, 2, 10} <= {plan.nodes for plan in plans}
+    assert any("witness" in plan.layout for plan in plans)
 
 
 def test_schedules_leave_the_last_second_without_new_faults() -> None:
@@ -42,6 +52,11 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"faults": [{"kind": "heal"}]}, "at"),
         ({"faults": [3]}, r"faults\[0\]"),
         ({"faults": 3}, "faults"),
+        ({"faults": [{"at": 1, "kind": "force_remove", "node": "n1"}]}, 'force_remove needs "theme": "swarm"'),
+        ({"spare_nodes": 1}, 'spare_nodes needs "theme": "swarm"'),
+        ({"theme": "swarm", "workloads": ["bank"]}, "workloads"),
+        ({"theme": "swarm", "mode": "other"}, "mode of a swarm plan"),
+        ({"theme": "swarm", "layout": "east=2"}, "does not have 5 nodes"),
     ],
 )
 def test_a_wrong_plan_is_refused_and_what_is_wrong_is_named(change: dict[str, object], named: str) -> None:

@@ -42,8 +42,8 @@ def test_a_damaged_document_is_refused_and_a_later_format_says_to_upgrade() -> N
     data = known(3).encode()
     with pytest.raises(ValueError, match="the check fails"):
         decode_document(data.replace(b'"n1"', b'"n7"', 1))
-    with pytest.raises(ValueError, match="format 2; upgrade kvbus"):
-        decode_document(json.dumps({**json.loads(data), "format": 2}).encode())
+    with pytest.raises(ValueError, match="format 3; upgrade kvbus"):
+        decode_document(json.dumps({**json.loads(data), "format": 3}).encode())
     for broken in (data[:-9], b"[]", b"{}", b"\xff", b"[" * 100_000):
         with pytest.raises(ValueError, match=r".+"):
             decode_document(broken)
