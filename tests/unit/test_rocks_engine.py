@@ -178,6 +178,19 @@ def test_a_note_that_is_none_of_a_raft_group_is_damage(disk: OsFolder) -> None:
         open_rocks(disk, PLAIN)
 
 
+def test_the_error_for_a_corrupt_raft_table_names_the_fix(disk: OsFolder) -> None:
+    open_rocks(disk, PLAIN).close()
+    database = Database(Path(disk.root) / "rocks", PLAIN)
+    database.write({}, {b"note %02d" % number: b"%02d" % number * 1000 for number in range(100)})
+    database.close()
+    open_rocks(disk, PLAIN).close()  # Opening moves the log's records to a table.
+    table = files(disk, ".sst")[-1]
+    flip(table, table.stat().st_size // 2)
+    with pytest.raises(CorruptionError, match="empty data directory") as caught:
+        open_rocks(disk, PLAIN)
+    assert caught.value.path == str(table)
+
+
 def test_a_failed_write_stops_the_engine_for_good(disk: OsFolder) -> None:
     engine = filled(disk)
     engine.apply([b"k00"], [b"lost"])

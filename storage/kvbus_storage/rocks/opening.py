@@ -43,11 +43,11 @@ def open_rocks(
     refuse_log(disk)
     try:
         database = open_database(Path(disk.root) / ROCKS_FOLDER, options)
+        # RocksDB makes its own names durable, but not that of its folder.
+        disk.sync_folder()
+        engine = RocksEngine(database, disk, options, clock=clock, on_sync=on_sync)
     except CorruptionError as error:
         raise CorruptionError(f"{error.message}. {FIX}", error.path, error.offset) from error
-    # RocksDB makes its own names durable, but not that of its folder.
-    disk.sync_folder()
-    engine = RocksEngine(database, disk, options, clock=clock, on_sync=on_sync)
     logger.info("opened at LSN %d with about %d keys", engine.applied_lsn, database.count_data("estimate-num-keys"))
     return engine
 
