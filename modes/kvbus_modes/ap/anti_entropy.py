@@ -185,8 +185,8 @@ class AntiEntropy:
         keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
         if keyspace is None:
             raise PeerProtocolError("an exchange about a keyspace that is not there")
-        if head.kind != frames.WANTED and head.epoch != self._topology.epoch:
-            # The two do not agree on who owns what.
+        if head.kind != frames.WANTED and (head.epoch != self._topology.epoch or peer not in self._shared):
+            # The two nodes do not agree on who owns what, or the peer was removed while its request was in flight.
             out.send_peer(peer, self._background.refusal(head.batch))
             return
         work = self._answer(peer, keyspace, head.kind, frame)
