@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.partition_spec import directed_ways, parted_ways
+from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
 from kvbus.sites import WITNESS, Sites
 
@@ -200,6 +201,9 @@ def _check_together(plan: Plan) -> None:
         for name in ("node", "via"):
             if told.get(name, names[0]) not in names:
                 raise ConfigError(f"{place}: no node {told[name]!r}; there are: {', '.join(names)}")
+        for name, known in (("mode", ("ap", "cp")), ("r", LEVELS), ("w", LEVELS)):
+            if name in told and told[name] not in known:
+                raise ConfigError(f"{place}: {name} is one of {', '.join(known)}, not {told[name]!r}")
         if not 0.0 <= cast("float", told.get("position", 0.0)) <= 1.0:
             raise ConfigError(f"{place}: position is a fraction from 0 to 1")
         for name in ("loss", "duplicate", "overtake"):
@@ -254,7 +258,8 @@ def _fault(number: int, entry: object) -> Fault:
     kind = told.pop("kind", None)
     wanted = FAULT_FIELDS.get(str(kind))
     if wanted is None:
-        raise ConfigError(f"{place}: no fault {kind!r}; there are {', '.join(FAULT_FIELDS)}")
+        problem = 'a fault needs a "kind"' if kind is None else f"no fault {kind!r}"
+        raise ConfigError(f"{place}: {problem}; there are {', '.join(FAULT_FIELDS)}")
     for name in told:
         if name not in wanted:
             raise ConfigError(f"{place}: {kind} is not told {name!r}, only {', '.join(wanted) or 'nothing'}")

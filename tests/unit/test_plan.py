@@ -53,6 +53,8 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"faults": [3]}, r"faults\[0\]"),
         ({"faults": 3}, "faults"),
         ({"faults": [{"at": 1, "kind": "force_remove", "node": "n1"}]}, 'force_remove needs "theme": "swarm"'),
+        ({"faults": [{"at": 1}]}, 'needs a "kind"'),
+        ({"theme": "swarm", "faults": [{"at": 1, "kind": "add_keyspace", "keyspace": "a", "mode": "zz"}]}, "ap, cp"),
         ({"spare_nodes": 1}, 'spare_nodes needs "theme": "swarm"'),
         ({"theme": "swarm", "workloads": ["bank"]}, "workloads"),
         ({"theme": "swarm", "mode": "other"}, "mode of a swarm plan"),

@@ -29,11 +29,16 @@ class Losses:
         # By node name: a function that reports whether the cluster has recovered from the loss.
         self._pending: dict[str, Callable[[], bool]] = {}
         self._disturbed_at: dict[str, float] = {}
+        # What each member's /readyz last said. A new Raft member may still lack data when its move has ended.
+        self._lacks_data: dict[str, bool] = {}
         self.weak_writes_after = self.ap_writes_after = self.ap_deletes_after = -inf
 
     def poll(self) -> None:
         """Record which members are disturbed now, and forget the losses that have been repaired."""
         for name in self._world.members():
+            process = self._world.processes.get(name)
+            if process is not None and process.is_up and not process.node.starting:
+                self._lacks_data[name] = process.node.lacks_data()
             if not self._trouble.is_undisturbed(name):
                 self._disturbed_at[name] = self._world.timeline.now
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
@@ -41,10 +46,6 @@ class Losses:
     def is_pending(self, name: str) -> bool:
         """Return whether the node has lost data that have not been rebuilt yet."""
         return name in self._pending
-
-    def others_pending(self, name: str) -> bool:
-        """Return whether a node other than ``name`` has lost data that have not been rebuilt yet."""
-        return any(other != name for other in self._pending)
 
     def can_lose(self, name: str) -> bool:
         """Return whether every partition and the topology would survive if the node lost its data."""
@@ -57,7 +58,8 @@ class Losses:
             complete = sum(not document.entries[owner].is_gone for owner in owners)
             if complete - (move is not None and move.giver is None) < 2:
                 return False
-        return not self.others_pending(name)
+        others = [other for other in self._world.members() if other != name]
+        return not any(other != name for other in self._pending) and not any(map(self._lacks_data.get, others))
 
     def add(self, name: str, is_repaired: Callable[[], bool]) -> None:
         """Record that the node has lost data, until ``is_repaired`` returns True."""

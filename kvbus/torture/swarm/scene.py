@@ -223,9 +223,15 @@ class SwarmScene:
             return f"{', '.join(leaving)} did not finish leaving"
         if not world.is_agreed():
             return "the members have different topologies"
-        if unready := [name for name in members if not world.processes[name].node.is_ready()]:
+        if unready := [name for name in members if not self._is_as_ready_as_expected(name)]:
             return f"{', '.join(unready)} did not become ready"
         return ""
+
+    def _is_as_ready_as_expected(self, name: str) -> bool:
+        """Return whether a member is ready, or has a corrupt table that blocks its rebuild until it is replaced."""
+        node = self._world.processes[name].node
+        is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
+        return node.is_ready() or (is_rebuilding and name in self._operator.trouble.corrupted)
 
     def _one_mode(self) -> Verdict:
         """Check that the cluster confirmed one mode for each keyspace, and that every member serves that mode."""
