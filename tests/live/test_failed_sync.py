@@ -85,7 +85,7 @@ def assert_holds(nodes: PlacedNodes, acknowledged: dict[bytes, bytes]) -> None:
         pytest.param("sync_file_range", "log-00000001", 5, "ENOSPC", id="log, no place", marks=pytest.mark.slow),
         pytest.param("fdatasync", "table-00000001", 1, "EIO", id="table"),
         pytest.param("fdatasync", "manifest-00000001", 2, "EIO", id="manifest"),
-        pytest.param("fsync", "", 6, "EIO", id="folder"),
+        pytest.param("fsync", "", 7, "EIO", id="folder"),
     ],
 )
 def test_a_failed_sync_ends_the_node_and_nothing_acknowledged_is_gone(
