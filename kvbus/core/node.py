@@ -132,12 +132,17 @@ class Node:
                 self._unsupported = self._gate.refused_operations()
         is_about_members = bool(tick.links or tick.jobs)
         heard: NodeIndex | None = None
+        senders = 0
         for peer, frame in tick.frames:
             if peer != heard:
                 heard = peer
+                senders |= 1 << peer
                 self.links.heard(peer, tick.now)
             if frame[:1] in KINDS:
                 is_about_members = True
+        if former := senders & ~self.topology.living:
+            # A force-removed node may still be connected. Its old records would bring deleted keys back.
+            tick.frames = [(peer, frame) for peer, frame in tick.frames if not former >> peer & 1 or frame[:1] in KINDS]
         if self._membership is not None and (is_about_members or tick.now >= self._membership.due):
             count = len(self.topology.members)
             self._membership.step(tick, out)

@@ -4,9 +4,12 @@ from copy import deepcopy
 
 import pytest
 
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, space_of
+from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
+from kvbus.wire.peer_frames import pack_head
+from kvbus_modes.ap import frames
 from tests.sim.test_lost_members import changed_before, order
 from tests.sim.test_members import KEYS, ask, end_moves, missing, refusal, write
 
@@ -92,3 +95,25 @@ def test_two_concurrent_removals_are_not_both_accepted_if_together_they_could_lo
         process.node.modes["cp"].has_copied = lambda partition: False
     world.timeline.run(15, until=lambda: len(replies) == 2)
     assert sorted(reply["ok"] for reply in replies) == [False, True]
+
+
+def test_a_force_removed_node_that_keeps_running_cannot_write_to_the_members():
+    world = World(4, seed=1, partitions=4, tombstone_grace_seconds=4.0)
+    world.settle()
+    client = world.client("n1")
+    client.put("key", "old", w=3)
+    removed = next(name for name in world.owners("default", b"key") if name != "n1")
+    process = world.processes[removed]
+    head = Keyspace(name="default").engine_head(partition_of(key_hash("default", b"key"), world.topology.shift))
+    (record,) = process.engine.multi_get([head + b"key"])
+    order(world, "n1", "leave", name=removed, lost=True)
+    end_moves(world)
+    client.delete("key", w=3)
+    world.timeline.run(30)
+    for name in world.owners("default", b"key"):
+        frame = pack_head(frames.WRITE, space=space_of("default"), batch=1, epoch=world.topology.epoch)
+        world.processes[name].take_frames(
+            process.index, [frame + frames.NO_DIGEST + frames.write_payload([head + b"key"], [record])]
+        )
+    world.timeline.run(5)
+    assert client.get("key", r=3).values == []
