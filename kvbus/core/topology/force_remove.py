@@ -167,12 +167,17 @@ def _doubtful_replicas(
     # In a large group that shrinks, the replicas that lack an entry may become a majority.
     new_group = mask_of(after.owners[number]) | witnesses
     may_outvote = majority(group) + majority(new_group) <= group.bit_count()
-    if with_data.bit_count() > spare and not may_outvote:
+    # A later removal relies on a majority of the smaller group having every committed entry.
+    dropped = group.bit_count() - new_group.bit_count()
+    may_fall_short = dropped > 0 and majority(group) - dropped < majority(new_group)
+    if with_data.bit_count() > spare and not may_outvote and not may_fall_short:
         return 0
     current = _current_replicas(states)
     if not with_data & current:
         return group & staying & ~witnesses & ~(with_data & current) or group & ~staying
     if may_outvote and (new_group & ~current).bit_count() >= majority(new_group):
+        return new_group & ~current
+    if may_fall_short and (new_group & current).bit_count() < majority(new_group):
         return new_group & ~current
     # Members that are still running could commit further entries with only one of the remaining replicas.
     return new_group if may_outvote and group & lost & reachable else 0
