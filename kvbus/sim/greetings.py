@@ -35,6 +35,9 @@ class Greetings:
         welcome = greeted.assembly.handshake.hello_to(greeter.config.name)
         if self._judged(greeter, welcome, "welcome") is not None:
             return False
+        if far >= len(greeter.topology.members):
+            # An emptied or restored node does not know this member yet, so a real one would have no link to it.
+            return False
         greeter.arrivals.peer_epochs.append((far, welcome.epoch))
         greeter.take_welcome(greeted.assembly.handshake.is_to_fill(hello))
         return True
