@@ -24,7 +24,9 @@ def answered(
             # It may have voted for another one in this term, and forgotten that.
             log.save(message.term, leader + 1)
         log.admit()
-    return HeartbeatAnswer(message.term, message.round, log.learner), message.commit, log.state_lsn
+    # The leader may still count on the log that a learner has lost. A restored log can differ below that index.
+    confirmed = 0 if log.learner else message.commit
+    return HeartbeatAnswer(message.term, message.round, log.learner), confirmed, log.state_lsn
 
 
 def _take_entries(log: GroupLog, message: Append, commit: int) -> tuple[AppendAnswer, int, Lsn]:
