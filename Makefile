@@ -67,8 +67,8 @@ slow: $(STAMP)
 	@$(PYTEST) -m slow
 
 # Those tests of live clusters whose clients are ours, against clusters with keys.
-OF_KEYS := $(addprefix tests/live/test_,$(addsuffix .py,back_pressure cli client_failover dump_and_load dx_scenario \
-  faults_live http members overload rolling_restart stop storage_commands streams top wire_demands))
+OF_KEYS := $(addprefix tests/live/test_,$(addsuffix .py,back_pressure cli client_failover dump_and_load first_session \
+  faults_live http members overload rolling_restart stop storage_commands streams top strict_quorums))
 locked: $(STAMP)
 	@place=$$(mktemp -d); trap 'rm -rf "$$place"' EXIT; $(BIN)/kvbus keygen --keys "$$place/keys" > /dev/null; \
 	KVBUS_TEST_KEYS="$$place/keys" KVBUS_KEY="$$place/keys/admin.key" $(PYTEST) $(OF_KEYS)

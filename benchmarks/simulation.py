@@ -13,9 +13,9 @@ from time import perf_counter
 from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.campaign import prepare
-from kvbus.torture.ledger import Ledger
-from kvbus.torture.script import Runner
-from kvbus.torture.workload import Habits, Shopper
+from kvbus.torture.checks.ledger import Ledger
+from kvbus.torture.workloads.script import Runner
+from kvbus.torture.workloads.sets import Habits, Shopper
 
 ROUNDS = 7
 NODES, SECONDS = 5, 20.0

@@ -18,8 +18,8 @@ import typer
 
 from benchmarks.steady_load import key_of, under_load, value_of, wait_for, wait_until_quiet, write_all
 from kvbus import GetReply
+from kvbus.config.data_centres import Sites
 from kvbus.local.temporary import TemporaryCluster
-from kvbus.sites import Sites
 
 _EAST, _WEST = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 _DELAY_MS = 80

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvbus.client.links import LinkState
-from kvbus.client.machine import ClientMachine, Send
-from kvbus.client.operation import Operation
-from kvbus.client.options import PLAIN, Terms
-from kvbus.client.recognition import HELLO_ID
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.machine.handshake import HELLO_ID
+from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.machine.state_machine import ClientMachine, Send
 from kvbus.core.placement.ring import key_hash
 from kvbus.errors import ClientError
 from kvbus.wire.cbor import decode_map, dumps

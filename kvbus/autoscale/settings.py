@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, ValidationError, model_validator
 
 from kvbus.autoscale.policy import Rules
+from kvbus.config.schema import Section
 from kvbus.errors import ConfigError
-from kvbus.settings import Section
 
 _USUAL = Rules(min=3, max=3)
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smh]?)")

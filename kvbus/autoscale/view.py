@@ -10,7 +10,7 @@ from time import monotonic
 from typing import cast
 
 from kvbus.client import Client
-from kvbus.client.member_id import ANYBODY, Expected, MemberId
+from kvbus.client.api.member_id import ANYBODY, Expected, MemberId
 from kvbus.errors import ClientError
 
 _DEADLINE_MS = 3000

@@ -15,12 +15,12 @@ from urllib.parse import quote
 
 import typer
 
-from kvbus.client.member_id import ANYBODY, Expected, MemberId
-from kvbus.core.addresses import is_wildcard
+from kvbus.client.api.member_id import ANYBODY, Expected, MemberId
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.membership.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
 from kvbus.local.folder import ClusterFolder
-from kvbus.shell import shell_word
+from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
     from kvbus.client import Client

@@ -8,38 +8,21 @@ from typing import Annotated
 import typer
 
 from kvbus import __version__
-from kvbus.cli import (
-    autoscale,
-    check,
-    check_history,
-    cluster,
-    dump,
-    fault,
-    inspection,
-    keygen,
-    keys,
-    keyspace,
-    load,
-    maintenance,
-    members,
-    node,
-    partition,
-    pause,
-    ring,
-    scan,
-    status,
-    torture,
-    verification,
-    watch,
-)
+from kvbus.cli.cluster import autoscale, keygen, keyspace, local, members, node
+from kvbus.cli.cluster.init.command import init
 from kvbus.cli.connection import choose_key
+from kvbus.cli.data import keys, scan, watch
 from kvbus.cli.demo.command import demo
-from kvbus.cli.init.command import init
-from kvbus.cli.lab import command as lab
-from kvbus.cli.last_resort import one_line_for_each_error, open_closed_streams
-from kvbus.cli.plain_help import show_plainly
+from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
+from kvbus.cli.faults import check_history, link_faults, partition, pause, torture
+from kvbus.cli.faults.lab import command as lab
+from kvbus.cli.help_format import show_plainly
+from kvbus.cli.status import check, ring
+from kvbus.cli.status import command as status
+from kvbus.cli.status.top.command import top
+from kvbus.cli.storage import inspection, maintenance, verification
 from kvbus.cli.suggestions import SuggestingGroup
-from kvbus.cli.top.command import top
+from kvbus.cli.transfer import dump, load
 
 app = typer.Typer(
     cls=SuggestingGroup,
@@ -75,15 +58,15 @@ app.command(rich_help_panel=_NODES)(node.node)
 app.command(rich_help_panel=_NODES)(keygen.keygen)
 app.command("check-config", rich_help_panel=_NODES)(node.check_config)
 app.command(rich_help_panel=_NODES)(demo)
-cluster.app.command()(members.add)
-app.add_typer(cluster.app, name="cluster", rich_help_panel=_NODES)
+local.app.command()(members.add)
+app.add_typer(local.app, name="cluster", rich_help_panel=_NODES)
 app.command(rich_help_panel=_STORAGE)(maintenance.flush)
 app.command(rich_help_panel=_STORAGE)(maintenance.compact)
 app.command(rich_help_panel=_STORAGE)(maintenance.repair)
 app.command(rich_help_panel=_STORAGE)(inspection.inspect)
 app.command(rich_help_panel=_STORAGE)(verification.verify)
 app.command(rich_help_panel=_FAULTS)(partition.partition)
-app.add_typer(fault.app, name="fault", rich_help_panel=_FAULTS)
+app.add_typer(link_faults.app, name="fault", rich_help_panel=_FAULTS)
 app.command(rich_help_panel=_FAULTS)(partition.heal)
 app.command(rich_help_panel=_FAULTS)(pause.pause)
 app.command(rich_help_panel=_FAULTS)(pause.resume)

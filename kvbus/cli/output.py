@@ -31,7 +31,7 @@ _PIPED_WIDTH = 120
 _GAP = 3
 _LEAST_WIDTH = 8
 _PROGRESS_AFTER_SECONDS = 1.0
-_PRINTERS = ("rich.", "typer.", "kvbus.cli.last_resort")
+_PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
 
 class Output(StrEnum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvbus.cli.plain_help import PlainGroup
+from kvbus.cli.help_format import PlainGroup
 
 _MEANT = {
     **dict.fromkeys(("set", "add", "write"), "put"),

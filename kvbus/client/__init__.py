@@ -15,16 +15,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvbus.client.async_client import AsyncClient
+    from kvbus.client.aio.client import AsyncClient
     from kvbus.client.failures import Siblings, Unreachable
     from kvbus.client.replies import GetReply, PutReply, ScanEntry
-    from kvbus.client.sync_client import Client
+    from kvbus.client.sync.client import Client
 
 __all__ = ["AsyncClient", "Client", "GetReply", "PutReply", "ScanEntry", "Siblings", "Unreachable"]
 
 _HOMES = {
-    "AsyncClient": "kvbus.client.async_client",
-    "Client": "kvbus.client.sync_client",
+    "AsyncClient": "kvbus.client.aio.client",
+    "Client": "kvbus.client.sync.client",
     "GetReply": "kvbus.client.replies",
     "PutReply": "kvbus.client.replies",
     "ScanEntry": "kvbus.client.replies",

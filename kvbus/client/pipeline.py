@@ -7,12 +7,12 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar, Unpack, cast
 from weakref import ref
 
-from kvbus.client import requests
-from kvbus.client.batches import Replies, Unread
-from kvbus.client.operation import Operation
-from kvbus.client.options import CasOptions, GetOptions, IncrementOptions, Terms, WriteOptions
+from kvbus.client.api import requests
+from kvbus.client.api.batch_errors import Replies, Unread
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, Terms, WriteOptions
+from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, Outcome, PutReply
-from kvbus.client.requests import Text
 from kvbus.errors import ClientError
 
 R = TypeVar("R", PutReply, GetReply, int)

@@ -10,24 +10,24 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from kvbus.core import faults
 from kvbus.core.digests import copy_digests
-from kvbus.core.feature_gate import FeatureGate
-from kvbus.core.gossip import GOSSIP_JOB, Gossip
-from kvbus.core.held_operations import HeldOperations
+from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
+from kvbus.core.membership.feature_gate import FeatureGate
+from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
+from kvbus.core.membership.readiness import Readiness
 from kvbus.core.metrics import Metrics
+from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.quorum import mask_of
-from kvbus.core.readiness import Readiness
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
+from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
 from kvbus.core.topology.changes import moving
 from kvbus.core.topology.membership import KINDS, Membership
-from kvbus.core.topology.wishes import MEMBER_OPERATIONS
 from kvbus.core.types import NodeIndex
-from kvbus.core.watches import WATCH, Watches
+from kvbus.core.watch.handler import WATCH, Watches
 from kvbus.errors import BadRequest, ClientError, Corrupt, CorruptionError, ShuttingDown, UnknownKeyspace, Unsupported
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits, Mode
@@ -324,7 +324,7 @@ class Node:
 
     def _answer(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         call = request.call
-        if call.op in faults.OPERATIONS:
+        if call.op in link_rules.OPERATIONS:
             out.fault_requests.append(request)
             return
         try:

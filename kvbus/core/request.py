@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
-from kvbus.core.grants import Grant
-from kvbus.core.key_order import KeyOrder
+from kvbus.core.authorization import Grant
+from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.errors import ClientError
 
 DEFAULT_DEADLINE_MS = 5000

@@ -18,11 +18,11 @@ from stat import S_ISDIR
 from time import monotonic, sleep
 from typing import cast
 
-from kvbus.client.member_id import MemberId
+from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ConfigError
 from kvbus.local.process import is_ending, is_node, is_stopped, send_signal
 from kvbus.security.key_files import FIRST_CLIENT, read_table
-from kvbus.shell import shell_word
+from kvbus.system.shell_quoting import shell_word
 
 HOST = "127.0.0.1"
 PORTS_A_NODE = 10

@@ -12,11 +12,11 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.errors import ConfigError, KvbusError
-from kvbus.local.departures import renew_join
+from kvbus.local.config_files import settled
 from kvbus.local.folder import ClusterFolder, LocalNode
+from kvbus.local.membership import renew_join
 from kvbus.local.ports import check_ports
 from kvbus.local.process import last_line, spawn
-from kvbus.local.setup import settled
 
 READY_SECONDS = 60.0
 _REFUSED_SECONDS = 5.0

@@ -12,18 +12,18 @@ from types import TracebackType
 from typing import Self
 
 from kvbus.client import Client
-from kvbus.core.partition_spec import Way
+from kvbus.config.data_centres import Sites, far_ways
+from kvbus.core.faults.partition_spec import Way
 from kvbus.errors import ConfigError
+from kvbus.local.add_node import write_joining_config
+from kvbus.local.config_files import KEYS, write_configs
 from kvbus.local.folder import PORTS_A_NODE, LocalNode, planned_node
-from kvbus.local.growth import write_joining_config
 from kvbus.local.keeper import Keeper
 from kvbus.local.launch import Started, start, wait_until_ready
 from kvbus.local.ports import PortBlock
 from kvbus.local.process import last_line
-from kvbus.local.setup import KEYS, write_configs
-from kvbus.local.toml_text import toml_text
+from kvbus.local.toml_writer import toml_text
 from kvbus.security.key_files import FIRST_CLIENT
-from kvbus.sites import Sites, far_ways
 
 _ORDER_MS = 2000
 _NOTHING_MORE: Mapping[str, object] = {}

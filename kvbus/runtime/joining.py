@@ -11,8 +11,8 @@ from uuid import uuid4
 
 import zmq
 
-from kvbus.config import NodeConfig
-from kvbus.core.features import FEATURES
+from kvbus.config.loader import NodeConfig
+from kvbus.core.membership.features import FEATURES
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.errors import ClientError, ConfigError, error_from_map
 from kvbus.runtime.transport.authentication import Keys

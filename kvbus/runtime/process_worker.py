@@ -13,12 +13,12 @@ from functools import partial
 from multiprocessing import get_context, resource_tracker
 from pathlib import Path
 
-from kvbus.child_process import serve_parent
 from kvbus.errors import WorkerDied
 from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
-from kvbus.runtime.disk.disk_processors import keep_off_disk_processors
+from kvbus.runtime.disk.interrupt_affinity import keep_off_disk_processors
 from kvbus.runtime.standard_error import detach_standard_error
+from kvbus.system.child_process import serve_parent
 
 _STDERR = 2
 _NICE = 5

@@ -12,14 +12,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import cast
 
-from kvbus.config import NodeConfig
+from kvbus.config.loader import NodeConfig
 from kvbus.errors import ClientError
-from kvbus.identity import IdentityFile, NodeIdentity
+from kvbus.node.identity import IdentityFile, NodeIdentity
+from kvbus.node.topology_file import TopologyFile
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.joining import ask
 from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import Log
-from kvbus.topology_file import TopologyFile
 from kvbus.wire.cbor import dumps
 
 _MARKER = "DISCARDING"

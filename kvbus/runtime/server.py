@@ -15,15 +15,15 @@ from time import monotonic, sleep, time
 
 import structlog
 
-from kvbus.assembly import FLUSH_JOB, Assembly, assemble, has_keys
-from kvbus.config import NodeConfig
-from kvbus.config_warnings import address_warnings, config_warnings
+from kvbus.config.loader import NodeConfig
+from kvbus.config.warnings import address_warnings, config_warnings
 from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import STOP_JOB, Node
 from kvbus.core.topology.document import Document
-from kvbus.data_directory import DataDirectory
 from kvbus.errors import ConfigError
+from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
+from kvbus.node.data_directory import DataDirectory
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
@@ -37,11 +37,11 @@ from kvbus.runtime.process_worker import ProcessWorker
 from kvbus.runtime.rejoining import discard_former_member
 from kvbus.runtime.resources import resources
 from kvbus.runtime.scheduler import Scheduler
-from kvbus.runtime.service_manager import tell_serving
+from kvbus.runtime.systemd import tell_serving
 from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
-from kvbus.shell import shell_word
+from kvbus.system.shell_quoting import shell_word
 
 _TROUBLES = ("damaged", "job_failed", "read_only")
 _WATCH_SECONDS = 1.0

@@ -19,10 +19,10 @@ from typing import NamedTuple, cast
 
 import zmq
 
-from kvbus.core.grants import ROLES, Grant
+from kvbus.core.authorization import ROLES, Grant
 from kvbus.errors import ConfigError
-from kvbus.shell import shell_word
-from kvbus.text_files import decoded
+from kvbus.system.shell_quoting import shell_word
+from kvbus.system.text_files import decoded
 
 CLUSTER_FILE, CLIENTS_FILE = "cluster.key", "clients.toml"
 KEY_LENGTH = 40

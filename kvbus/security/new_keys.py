@@ -23,7 +23,7 @@ from kvbus.security.key_files import (
     cluster_keys,
     read_table,
 )
-from kvbus.text_files import decoded
+from kvbus.system.text_files import decoded
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _OF_THE_CLUSTER = "# Every node of the cluster has this file, and nobody else.\n"

@@ -7,11 +7,11 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from kvbus.client.blocking import BlockingOperations
-from kvbus.client.links import LinkState
-from kvbus.client.machine import SWEEP_SECONDS, ClientMachine, Routing
-from kvbus.client.operation import Operation
-from kvbus.client.options import PLAIN, Terms
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
+from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.sim.network import Connection, Network
 from kvbus.sim.timeline import Timeline

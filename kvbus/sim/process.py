@@ -17,8 +17,7 @@ from functools import partial
 from math import inf
 from random import Random
 
-from kvbus.assembly import Assembly, assemble, has_keys
-from kvbus.config import NodeConfig
+from kvbus.config.loader import NodeConfig
 from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import STOP_JOB
@@ -26,8 +25,9 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
-from kvbus.data_directory import DataDirectory, Join
 from kvbus.errors import ReadOnly, Unsupported
+from kvbus.node.assembly import Assembly, assemble, has_keys
+from kvbus.node.data_directory import DataDirectory, Join
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModePlugin

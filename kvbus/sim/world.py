@@ -9,19 +9,20 @@ from math import inf
 from random import Random
 from typing import cast
 
-from kvbus.client.machine import Routing
-from kvbus.config import Listen, NodeConfig
+from kvbus.client.machine.state_machine import Routing
+from kvbus.config.data_centres import Sites, emptiest
+from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.digests import copy_digests
-from kvbus.core.features import FEATURES
+from kvbus.core.faults.partition_spec import Way, parted_ways
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.partition_spec import Way, parted_ways
+from kvbus.core.membership.features import FEATURES
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import moving
 from kvbus.core.topology.document import decode_document
 from kvbus.core.types import NodeIndex
-from kvbus.data_directory import Join, topology_of
 from kvbus.errors import ConfigError, CorruptionError
+from kvbus.node.data_directory import Join, topology_of
 from kvbus.plugins import mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits, ModePlugin
@@ -32,7 +33,6 @@ from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.process import Process
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.trace import Trace
-from kvbus.sites import Sites, emptiest
 
 _SETTLE_SECONDS = 5.0
 _ORDER_PAUSE_SECONDS = 1.0
@@ -270,7 +270,7 @@ class World:
             process.resume()
 
     def partition(self, text: str) -> None:
-        """Cut the ways that ``text`` names, as :mod:`kvbus.core.partition_spec` has it.
+        """Cut the ways that ``text`` names, as :mod:`kvbus.core.faults.partition_spec` has it.
 
         Raises:
             ConfigError: the text names no cut.

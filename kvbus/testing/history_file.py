@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import cast
 
 from kvbus.errors import HistoryError
+from kvbus.system.text_files import decoded
 from kvbus.testing.history import History, Kind, Operation, Outcome
-from kvbus.text_files import decoded
 
 VERSION = 1
 _MOST_SECONDS = 1e12

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 if TYPE_CHECKING:
+    from kvbus.config.data_centres import Sites
     from kvbus.core.keyspace import Keyspace
-    from kvbus.sites import Sites
     from kvbus.testing.harness.cluster import Cluster
 
 MODES = ("real", "sim")
@@ -96,8 +96,8 @@ def _asked(request: pytest.FixtureRequest) -> dict[str, object]:
 
 def _nodes(asked: object) -> int | Sites:
     """Return how many nodes there are to be, or in which data centres they lie."""
+    from kvbus.config.data_centres import Sites
     from kvbus.errors import ConfigError
-    from kvbus.sites import Sites
 
     if isinstance(asked, Mapping):
         try:
@@ -136,8 +136,8 @@ def _settings(name: str, said: object) -> dict[str, object]:
 def _keyspace(name: str, said: object, n: int) -> Keyspace:
     from pydantic import ValidationError
 
+    from kvbus.config.schema import KeyspaceSection
     from kvbus.core.keyspace import Keyspace
-    from kvbus.settings import KeyspaceSection
 
     try:
         section = KeyspaceSection.model_validate(_settings(name, said))

@@ -16,8 +16,8 @@ from multiprocessing import active_children, get_context
 from pathlib import Path
 from typing import cast
 
-from kvbus.child_process import serve_parent
 from kvbus.errors import ConfigError
+from kvbus.system.child_process import serve_parent
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.plan import SWARM, Plan
 from kvbus.torture.run import Result, run_plan

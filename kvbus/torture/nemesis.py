@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from random import Random
 
-from kvbus.sites import Sites
+from kvbus.config.data_centres import Sites
 from kvbus.torture.plan import Fault, Plan, two_sites
 
 _QUIET_END_SECONDS = 1.0

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, cast
 
+from kvbus.config.data_centres import WITNESS, Sites
+from kvbus.core.faults.partition_spec import directed_ways, parted_ways
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.partition_spec import directed_ways, parted_ways
 from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
-from kvbus.sites import WITNESS, Sites
 
 PLAN_FORMAT = 1
 SWARM = "swarm"

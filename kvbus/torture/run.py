@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from kvbus.client.machine import MARGIN_SECONDS, SWEEP_SECONDS
+from kvbus.client.machine.state_machine import MARGIN_SECONDS, SWEEP_SECONDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.mode import Limits
 from kvbus.sim.client import ClientShell
@@ -17,16 +17,16 @@ from kvbus.testing.history import History
 from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.visibility import visibility
-from kvbus.torture import promises
-from kvbus.torture.ledger import Ledger
+from kvbus.torture.checks import invariants
+from kvbus.torture.checks.availability import ReachRecorder
+from kvbus.torture.checks.ledger import Ledger
+from kvbus.torture.cp_scenario import RegisterScene
+from kvbus.torture.fault_injector import Trouble
 from kvbus.torture.plan import SWARM, Plan
-from kvbus.torture.reach import ReachRecorder
-from kvbus.torture.register_scene import RegisterScene
-from kvbus.torture.script import Runner, Script
-from kvbus.torture.swarm.scene import SwarmScene, swarm_keyspaces
-from kvbus.torture.trouble import Trouble
-from kvbus.torture.watcher import WATCHED_SEEDS, Watcher
-from kvbus.torture.workload import DEADLINE_MS, FIRM_KEYS, Habits, Shopper
+from kvbus.torture.swarm.scenario import SwarmScene, swarm_keyspaces
+from kvbus.torture.workloads.script import Runner, Script
+from kvbus.torture.workloads.sets import DEADLINE_MS, FIRM_KEYS, Habits, Shopper
+from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
 
 _LAST_ANSWERS_SECONDS = DEADLINE_MS / 1000 + 1.0
 _REPAIR_SECONDS = 10.0
@@ -160,13 +160,13 @@ class _Scene:
         met = self._met_quorums()
         visible = [visibility(met)] if any(each.op == "read" for each in met.operations) else []
         return (
-            promises.started(self._world, self._trouble),
-            promises.answered(operations, _LATEST_ANSWER_SECONDS),
-            promises.honest(operations, _HONEST_ERRORS),
+            invariants.started(self._world, self._trouble),
+            invariants.answered(operations, _LATEST_ANSWER_SECONDS),
+            invariants.honest(operations, _HONEST_ERRORS),
             replace(lost_writes(durable), checker="durable"),
             *visible,
             *self._ledger.verdicts(doubled=self._plan.doubles),
-            promises.settled(self._world),
+            invariants.settled(self._world),
             self.recorder.reach(),
             replace(lost_writes(usual), checker="lost_writes"),
             digests_converged(self._digests),

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import cast
 
-from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.request import (
     DEADLINE_SHARE,
     DEFAULT_OPTIONS,
@@ -24,7 +24,7 @@ from kvbus.core.request import (
     ScanRequest,
 )
 from kvbus.core.tick import Tick
-from kvbus.core.watches import WATCH
+from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
-from kvbus.core.faults import KINDS, PARTITION, Rule
-from kvbus.core.partition_spec import Way, parted_ways
+from kvbus.core.faults.link_rules import KINDS, PARTITION, Rule
+from kvbus.core.faults.partition_spec import Way, parted_ways
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.wire import request_fields
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvbus.core.features import gated_settings
+from kvbus.core.membership.features import gated_settings
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
     Options,
 )
-from kvbus.core.topology.wishes import MEMBER_OPERATIONS
-from kvbus.core.watches import WATCH
+from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
+from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, Unsupported
 from kvbus.wire import fault_requests, request_fields
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import islice, repeat, starmap
 from operator import countOf
 
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.sorted_keys import SortedKeys
+from kvbus_storage.tombstone import REMOVED
 
 _HOT_SHARE = 16
 _ENTRY_BYTES = 144

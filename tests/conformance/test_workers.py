@@ -17,7 +17,7 @@ import pytest
 
 from kvbus.errors import CorruptionError, KvbusError, WorkerDied
 from kvbus.ports.worker import Worker
-from kvbus.runtime.disk.disk_processors import disk_processors
+from kvbus.runtime.disk.interrupt_affinity import disk_processors
 from kvbus.runtime.process_worker import ProcessWorker
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.worker import InlineWorker

@@ -13,9 +13,9 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.client import Client
+from kvbus.local.config_files import write_configs
 from kvbus.local.folder import LocalNode, planned_node
 from kvbus.local.launch import start, wait_until_ready
-from kvbus.local.setup import write_configs
 from tests.live.ports import free_base_port
 
 # Words in front of a command: no node of a test that was killed stays behind.

@@ -13,7 +13,7 @@ from time import monotonic, sleep
 import pytest
 
 from kvbus import Client
-from kvbus.config import load_config
+from kvbus.config.loader import load_config
 from kvbus.core.columns import pack_column
 from kvbus.core.placement.ring import key_hash
 from kvbus.core.types import Epoch

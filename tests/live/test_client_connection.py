@@ -8,9 +8,9 @@ from time import monotonic, sleep
 import pytest
 import zmq
 
-from kvbus.client.connection import Connection
-from kvbus.client.credentials import Credentials
-from kvbus.client.links import LinkState
+from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.credentials import Credentials
 from tests.live.ports import free_base_port
 
 Context = zmq.Context[zmq.Socket[bytes]]

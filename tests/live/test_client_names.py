@@ -14,7 +14,7 @@ import pytest
 
 from kvbus import AsyncClient, Client
 from kvbus.client import Unreachable
-from kvbus.client.machine import Routing
+from kvbus.client.machine.state_machine import Routing
 from tests.fake_node import FakeNode, FakeStore
 
 Tell = Callable[..., None]
@@ -33,8 +33,8 @@ def tell(monkeypatch: pytest.MonkeyPatch) -> Generator[Tell]:
             raise gaierror(-2, "Name or service not known")
         return [(AF_INET, SOCK_STREAM, 6, "", (address, 0)) for address in known[host]]
 
-    monkeypatch.setattr("kvbus.host_names.getaddrinfo", look_up)
-    monkeypatch.setattr("kvbus.host_names._LOOK_UP_SECONDS", 0.1)
+    monkeypatch.setattr("kvbus.system.dns.getaddrinfo", look_up)
+    monkeypatch.setattr("kvbus.system.dns._LOOK_UP_SECONDS", 0.1)
     yield lambda host, *addresses: known.update({host: addresses})
     end.set()
 
@@ -141,6 +141,6 @@ def test_a_name_is_found_where_no_thread_can_be_started(
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
     tell("n1.test", "127.0.0.7", "127.0.0.1")
-    monkeypatch.setattr("kvbus.host_names.Thread.start", refuse)
+    monkeypatch.setattr("kvbus.system.dns.Thread.start", refuse)
     with Client(f"n1.test:{port_of(node)}") as client:
         client.put("k", "v")

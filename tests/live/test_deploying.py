@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvbus.cli.lab.enclosure import check_machine
+from kvbus.cli.faults.lab.namespaces import check_machine
 from kvbus.errors import ConfigError
 from tests.live.command_server import environment
 from tests.monitoring import need_promtool

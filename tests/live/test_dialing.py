@@ -13,8 +13,8 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.host_names import Resolve, resolve
 from kvbus.runtime.transport.zmq_transport import Addresses
+from kvbus.system.dns import Resolve, resolve
 from tests.live.transports import loopback_topology, open_transport
 
 NAMES = ("n1", "n2", "n3")

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import typer
 
-from kvbus.cli.dump import written
-from kvbus.cli.load import load
+from kvbus.cli.transfer.dump import written
+from kvbus.cli.transfer.load import load
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 

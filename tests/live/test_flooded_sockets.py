@@ -37,8 +37,8 @@ dealer.connect(f"tcp://127.0.0.1:{port}")
 flood_and_go(dealer)
 """
 _CLIENT = """
-from kvbus.client.connection import Connection
-from kvbus.client.credentials import Credentials
+from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.credentials import Credentials
 
 router = other.socket(zmq.ROUTER)
 router.set_hwm(0)

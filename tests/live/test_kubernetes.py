@@ -17,7 +17,7 @@ from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
 from tests.live.kubernetes_api import control_plane, wait_until
-from tests.unit.test_autoscale_kubernetes import need_kubernetes, seen
+from tests.unit.autoscale.test_kubernetes import need_kubernetes, seen
 
 pytestmark = pytest.mark.slow
 

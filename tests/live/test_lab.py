@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from kvbus.cli.lab.enclosure import check_machine, check_tools, check_user
+from kvbus.cli.faults.lab.namespaces import check_machine, check_tools, check_user
 from kvbus.errors import ConfigError
 from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
@@ -200,7 +200,9 @@ def test_a_lab_whose_command_died_before_it_began_does_not_begin(held: bool) -> 
     try:
         if not held:
             os.close(other_end)
-        text = f"from kvbus.cli.lab.enclosure import check_enclosed; check_enclosed({lifeline}); print('begins')"
+        text = (
+            f"from kvbus.cli.faults.lab.namespaces import check_enclosed; check_enclosed({lifeline}); print('begins')"
+        )
         done = subprocess.run(
             ["unshare", "--pid", "--fork", sys.executable, "-c", text],
             env=environment(), pass_fds=[lifeline], capture_output=True, text=True, check=False,
@@ -215,7 +217,7 @@ def test_a_lab_whose_command_died_before_it_began_does_not_begin(held: bool) -> 
 @pytest.mark.usefixtures("machine")
 def test_the_inner_part_refuses_to_run_on_the_host() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "kvbus.cli.lab", "0", "3", "table"],
+        [sys.executable, "-m", "kvbus.cli.faults.lab", "0", "3", "table"],
         env=environment(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 1

@@ -13,7 +13,7 @@ from threading import Event
 import pytest
 
 from kvbus.client import AsyncClient, Client
-from kvbus.client.modification import Merge
+from kvbus.client.api.modify import Merge
 from kvbus.errors import Conflict
 from tests.fake_node import FakeNode, FakeStore
 

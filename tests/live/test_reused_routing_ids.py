@@ -9,7 +9,7 @@ import pytest
 import zmq
 from cbor2 import dumps, loads
 
-from kvbus.client.credentials import Credentials
+from kvbus.client.transport.credentials import Credentials
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.security import new_keys

@@ -40,7 +40,9 @@ def test_each_package_says_that_it_is_typed(package: str) -> None:
     assert (files(package) / "py.typed").is_file()
 
 
-@pytest.mark.parametrize("file", ["kvbus/wire/PROTOCOL.md", "kvbus_storage/FORMATS.md", "kvbus/cli/init/kvbus.service"])
+@pytest.mark.parametrize(
+    "file", ["kvbus/wire/PROTOCOL.md", "kvbus_storage/FORMATS.md", "kvbus/cli/cluster/init/kvbus.service"]
+)
 def test_what_is_no_code_lies_beside_it(file: str) -> None:
     package, *rest = file.split("/")
     assert files(package).joinpath(*rest).is_file()

@@ -18,10 +18,10 @@ import zmq
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
-from kvbus.host_names import HostNames
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
+from kvbus.system.dns import HostNames
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
 from tests.live.transports import loopback_topology, open_transport

@@ -8,9 +8,9 @@ from pathlib import Path
 from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.host_names import Resolve, resolve
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
+from kvbus.system.dns import Resolve, resolve
 from kvbus.wire.client_requests import Intake
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello

@@ -11,7 +11,7 @@ from typing import Self, cast
 import zmq
 from cbor2 import dumps, loads
 
-from kvbus.client.credentials import Credentials
+from kvbus.client.transport.credentials import Credentials
 
 Reply = dict[str, object]
 

@@ -10,10 +10,10 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Leader
 from kvbus.consensus.messages import AppendAnswer, HeartbeatAnswer, Message, Output, VoteAnswer
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus_modes.cp import entries, snapshots
-from kvbus_modes.cp.local_reads import LocalReads
 from kvbus_modes.cp.mode import CpMode
-from kvbus_modes.cp.requests import Requests
+from kvbus_modes.cp.raft import entries, snapshots
+from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.requests.local_reads import LocalReads
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 _AT_ONCE = Lsn(0)
@@ -156,7 +156,7 @@ MUTANTS = [
     Mutant("cp-follower-reads-behind", "a follower reads too soon", follower_reads_behind, _PROMISES, "cp"),
     Mutant(
         "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
-        test="tests/sim/test_cp_short_ways.py::test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term",
+        test="tests/sim/test_cp_fast_paths.py::test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term",
     ),
     Mutant("cp-one-copy-is-enough", "the leader's copy commits an entry", one_copy_is_enough, _REPLACED, "cp"),
     Mutant("cp-cas-unchecked", "a cas does not look at the revision", cas_unchecked, _PROMISES, "cp"),
@@ -168,7 +168,7 @@ MUTANTS = [
     ),
     Mutant(
         "raft-learners-count", "two emptied replicas elect a leader", learners_count,
-        test="tests/sim/test_cp_filling.py::test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away",
+        test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away",
     ),
     Mutant(
         "raft-vote-not-durable", "a vote leaves before it is durable", _send_at_once(VoteAnswer),

@@ -5,18 +5,19 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from kvbus.core.types import NodeIndex
-from kvbus_modes.ap import exchange_frames, fallbacks
-from kvbus_modes.ap.background import Ask
-from kvbus_modes.ap.collection import Collection, Prints
-from kvbus_modes.ap.hand_off import HandOff
-from kvbus_modes.ap.replica import Replica
+from kvbus_modes.ap.coordinator import sloppy_quorum
+from kvbus_modes.ap.repair import anti_entropy_frames
+from kvbus_modes.ap.repair.background import Ask
+from kvbus_modes.ap.repair.hinted_handoff import HandOff
+from kvbus_modes.ap.repair.tombstone_gc import Collection, Prints
+from kvbus_modes.ap.replica.store import Replica
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
 def fallback_says_absent() -> None:
     """A node that never had a key's copy says that there is none."""
-    replace_function(fallbacks.knows_absence, lambda replicas, answered: bool(answered))
-    replace_function(fallbacks.unknown_deletes, lambda located, current: [])
+    replace_function(sloppy_quorum.knows_absence, lambda replicas, answered: bool(answered))
+    replace_function(sloppy_quorum.unknown_deletes, lambda located, current: [])
 
 
 def changed_copy_removed() -> None:
@@ -57,7 +58,7 @@ def owners_asked_only() -> None:
         prints = {key: asked for key, asked in prints.items() if there.issuperset(self._owners(key))}
         for peer in reachable(self):
             if theirs := {key: asked for key, asked in prints.items() if peer in self._owners(key)}:
-                answer = yield Ask(exchange_frames.COLLECT, 0, exchange_frames.prints_payload(theirs), peer)
+                answer = yield Ask(anti_entropy_frames.COLLECT, 0, anti_entropy_frames.prints_payload(theirs), peer)
                 refused = {key for key, agrees in zip(theirs, answer, strict=False) if not agrees}
                 prints = {key: asked for key, asked in prints.items() if key not in refused}
         return prints
@@ -66,7 +67,7 @@ def owners_asked_only() -> None:
     replace_method(Collection, "_ask", ask)
 
 
-_SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/test_collection.py::"
+_SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/test_tombstone_gc.py::"
 MUTANTS = [
     Mutant(
         "fallback-says-absent",

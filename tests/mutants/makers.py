@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvbus import identity
 from kvbus.core import commit_waiters, quorum
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus.identity import IdentityFile, NodeIdentity
+from kvbus.node import identity
+from kvbus.node.identity import IdentityFile, NodeIdentity
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.ap import frames, write_batch
+from kvbus_modes.ap import frames
 from kvbus_modes.ap.batch import Batch
-from kvbus_modes.ap.collection import Collection
+from kvbus_modes.ap.coordinator import write_batch
+from kvbus_modes.ap.repair.tombstone_gc import Collection
 from kvbus_modes.ap.versions import siblings
 from kvbus_modes.ap.versions.context import Context, join_all
 from kvbus_modes.ap.versions.record import assemble, spans
@@ -165,7 +166,7 @@ MUTANTS = [
         "collected-by-timer",
         "deleted keys are forgotten without asking anybody",
         collected_by_timer,
-        test="tests/sim/test_collection.py::test_nothing_is_collected_without_one_of_the_members_and_stats_name_it",
+        test="tests/sim/test_tombstone_gc.py::test_nothing_is_collected_without_one_of_the_members_and_stats_name_it",
     ),
     Mutant("sibling-dropped", "a merge keeps two siblings only", sibling_dropped),
 ]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from kvbus.consensus.log import GroupLog
 from kvbus.core.types import Epoch, NodeIndex
-from kvbus_modes.ap.ownership import Ownership
-from kvbus_modes.cp import taking
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.cp.rebalancing import target
 from tests.mutants.planting import Mutant, replace_method
 
-_OWNERSHIP = "tests/unit/test_ownership.py"
+_OWNERSHIP = "tests/unit/ap/test_ownership.py"
 
 
 def taker_counts_at_once() -> None:
@@ -38,15 +38,15 @@ def giver_goes_on_counting() -> None:
 
 def carried_without_vote() -> None:
     """A replica goes on at another node without the vote that it had given in its term."""
-    original = taking.Taking._take_entries
+    original = target.Taking._take_entries
 
-    def take_entries(self: taking.Taking, number: int, copy: taking.Copy, payload: bytes, now: float) -> None:
+    def take_entries(self: target.Taking, number: int, copy: target.Copy, payload: bytes, now: float) -> None:
         original(self, number, copy, payload, now)
         if copy.is_final and not copy.is_forgetful:
             log: GroupLog = copy.log
             log.save(log.term, 0)
 
-    replace_method(taking.Taking, "_take_entries", take_entries)
+    replace_method(target.Taking, "_take_entries", take_entries)
 
 
 MUTANTS = [
@@ -60,6 +60,6 @@ MUTANTS = [
     ),
     Mutant(
         "cp-carried-without-vote", "a carried replica may vote twice in a term", carried_without_vote,
-        test="tests/unit/test_taking.py::test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote",
+        test="tests/unit/cp/test_rebalancing_target.py::test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote",
     ),
 ]  # fmt: skip

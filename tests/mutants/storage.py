@@ -14,9 +14,9 @@ from kvbus_storage.lsm.manifest import Manifest
 from kvbus_storage.lsm.manifest_format import Edit
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.row_cache import RowCache
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.writer import TableMeta, TableWriter
+from kvbus_storage.tombstone import REMOVED
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from itertools import count
 from typing import Any
 
-from kvbus.client import unanswered
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine import ClientMachine
-from kvbus.client.recognition import HELLO_ID
+from kvbus.client.machine import timeouts
+from kvbus.client.machine.handshake import HELLO_ID
+from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.core import quorum
 from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.locator import Located, Locator
@@ -20,10 +20,10 @@ from kvbus.core.types import BatchId, Lsn
 from kvbus.ports.disk import ReadFile
 from kvbus.wire import client_replies
 from kvbus.wire.cbor import decode_map, dumps
-from kvbus_modes.ap.forwarding import Forwarding
+from kvbus_modes.ap.coordinator.forwarding import Forwarding
+from kvbus_modes.ap.coordinator.reads import ReadBatch, Reads
+from kvbus_modes.ap.coordinator.scans import Scans
 from kvbus_modes.ap.mode import ApMode
-from kvbus_modes.ap.reads import ReadBatch, Reads
-from kvbus_modes.ap.scans import Scans
 from kvbus_modes.ap.versions import record as records
 from kvbus_modes.ap.versions import siblings
 from kvbus_modes.ap.versions.context import Context
@@ -276,7 +276,7 @@ def unknown_write_resent() -> None:
 
 def lost_connection_said_definite() -> None:
     """A client takes a lost connection for a write that nobody got."""
-    replace_function(unanswered.unknown, lambda what, cause: Unreachable(what))
+    replace_function(timeouts.unknown, lambda what, cause: Unreachable(what))
 
 
 def reply_by_order() -> None:

@@ -7,14 +7,14 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from kvbus.core.topology import changes
+from kvbus.core.topology.change_requests import Wish, Wishes
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.wishes import Wish, Wishes
 from kvbus.core.types import NodeIndex
 from kvbus.torture.plan import SWARM
-from kvbus_modes.ap import moving
-from kvbus_modes.cp import counters
-from kvbus_modes.cp.entries import Change
+from kvbus_modes.ap.repair import rebalancing
 from kvbus_modes.cp.frames import Asked
+from kvbus_modes.cp.raft.entries import Change
+from kvbus_modes.cp.requests import counters
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -51,13 +51,13 @@ def keyspace_checked_too_early() -> None:
 
 def corrupt_source_is_kept() -> None:
     """An AP target keeps asking a corrupt source for a partition, although other owners have intact replicas."""
-    original = moving.Moving._giver
+    original = rebalancing.Moving._giver
 
-    def giver(self: moving.Moving, partition: int) -> NodeIndex | None:
+    def giver(self: rebalancing.Moving, partition: int) -> NodeIndex | None:
         self._progress[partition].corrupt_peers.clear()
         return original(self, partition)
 
-    replace_method(moving.Moving, "_giver", giver)
+    replace_method(rebalancing.Moving, "_giver", giver)
 
 
 MUTANTS = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus_modes.ap.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ import pytest
 
 from kvbus.core.types import NodeIndex
 from kvbus.sim.world import World as Processes
-from kvbus_modes.ap import exchange_frames, frames, trees
-from kvbus_modes.ap.anti_entropy import REPAIR_JOB
+from kvbus_modes.ap import frames
+from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
+from kvbus_modes.ap.repair.anti_entropy import REPAIR_JOB
 from tests.sim.world import World
 
 
@@ -98,7 +99,7 @@ def test_one_changed_key_moves_little_and_equal_copies_are_not_read_again() -> N
     repair(world)
     world.time.run(20)
     assert reads == []
-    assert set(sent) == {exchange_frames.ROOTS, exchange_frames.EQUAL, exchange_frames.ANSWER}
+    assert set(sent) == {anti_entropy_frames.ROOTS, anti_entropy_frames.EQUAL, anti_entropy_frames.ANSWER}
     assert sum(sent.values()) < 1000
 
 
@@ -149,7 +150,7 @@ def test_an_exchange_with_a_node_that_does_not_answer_begins_anew() -> None:
 
 
 def test_a_comparison_that_was_broken_off_leaves_no_tree_of_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trees, "_SLICE_KEYS", 16)
+    monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
     world = World(3, partitions=1)
     fill(world, 500)
     world.time.run(20)

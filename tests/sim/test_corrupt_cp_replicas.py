@@ -7,7 +7,7 @@ from kvbus.errors import CorruptionError
 from kvbus.sim.disk import PowerCut
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
-from kvbus_modes.cp import log_budget
+from kvbus_modes.cp.raft import log_budget
 from kvbus_storage.lsm.engine import LsmEngine
 
 KEYSPACE = Keyspace(name="default", mode="cp")

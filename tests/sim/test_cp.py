@@ -15,8 +15,8 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World as WholeWorld
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus.wire.raft_frames import unpack_message
-from kvbus_modes.cp import log_budget
 from kvbus_modes.cp.frames import RAFT
+from kvbus_modes.cp.raft import log_budget
 from tests.sim.world import World
 
 

@@ -8,7 +8,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Conflict
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from kvbus_modes.cp.expiry import Expiry
+from kvbus_modes.cp.raft.expiry import Expiry
 
 
 def cluster() -> World:

@@ -6,9 +6,9 @@ from zlib import crc32
 
 import pytest
 
-from kvbus import assembly
-from kvbus.core.features import FEATURES, Feature
+from kvbus.core.membership.features import FEATURES, Feature
 from kvbus.core.topology.document import decode_document
+from kvbus.node import assembly
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import HELLO, Hello, decode_hello

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvbus.core.failure_detector import Verdict
-from kvbus.core.gossip import Gossip
+from kvbus.core.membership.failure_detector import Verdict
+from kvbus.core.membership.gossip import Gossip
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.sim.network import BadLine

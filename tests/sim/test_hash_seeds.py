@@ -9,7 +9,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.run import run_plan
-from kvbus.torture.watcher import Watcher
+from kvbus.torture.workloads.watcher import Watcher
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus_modes.cp.counters import MOST_KEY_BYTES
+from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
 HOUR_MS = 3_600_000

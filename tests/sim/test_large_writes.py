@@ -8,7 +8,7 @@ from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
 from kvbus.wire.client_requests import Intake, ServedKeyspace
 from kvbus.wire.peer_frames import unpack_head
-from kvbus_modes.ap.coordination import OPERATIONS
+from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 from kvbus_modes.ap.frames import WRITE
 from tests.sim.copies import store, version
 from tests.sim.world import World

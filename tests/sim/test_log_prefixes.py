@@ -15,9 +15,9 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import PowerCut
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
-from kvbus_modes.ap.versions.deaths import dead_since
-from kvbus_modes.cp import entries, log_budget
-from kvbus_modes.cp.counters import MOST_KEY_BYTES
+from kvbus_modes.ap.versions.expiry import dead_since
+from kvbus_modes.cp.raft import entries, log_budget
+from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.payload import decode_batch, decode_entries, decode_keys, decode_state
 from kvbus_storage.log.reader import read_records

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvbus.sim.world import World
-from kvbus_modes.cp.moving import Moving
-from kvbus_modes.cp.taking import Taking
+from kvbus_modes.cp.rebalancing.replica_moves import Moving
+from kvbus_modes.cp.rebalancing.target import Taking
 from kvbus_storage.log.format import HEADER_BYTES
 from tests.sim.rebalancing import (
     VALUES,

@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
+from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus.sites import Sites
-from kvbus_modes.cp import log_budget
+from kvbus_modes.cp.raft import log_budget
 from tests.sim.test_members import KEYS, SPACES, ask, end_moves, missing, refusal, world_of, write
 
 

@@ -7,13 +7,13 @@ from typing import cast
 
 import pytest
 
-from kvbus.assembly import has_keys
 from kvbus.core.keyspace import Keyspace
+from kvbus.node.assembly import has_keys
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus_modes.cp import log_budget, snapshots
 from kvbus_modes.cp.mode import CpMode
-from kvbus_modes.cp.taking import Copy
+from kvbus_modes.cp.raft import log_budget, snapshots
+from kvbus_modes.cp.rebalancing.target import Copy
 
 SPACES = {
     "default": Keyspace(name="default", n=3, r=2, w=2),

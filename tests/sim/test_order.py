@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvbus.client.operation import Operation
-from kvbus.client.options import PLAIN, Terms
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import PLAIN, Terms
 from kvbus.client.replies import GetReply
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError

@@ -11,8 +11,8 @@ from kvbus.core.topology.paxos import DOCUMENT
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
-from kvbus_modes.ap.anti_entropy import AntiEntropy
-from kvbus_modes.ap.moving import Moving
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.rebalancing import Moving
 from tests.sim.test_members import ask, end_moves
 
 KEYS = [b"k%d" % number for number in range(60)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus_modes.cp import log_budget
+from kvbus_modes.cp.raft import log_budget
 from tests.sim.rebalancing import (
     VALUES,
     assert_replicas_have,

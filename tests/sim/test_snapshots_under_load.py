@@ -6,8 +6,8 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
-from kvbus_modes.cp import log_budget, snapshots
-from kvbus_modes.cp.moving import Moving
+from kvbus_modes.cp.raft import log_budget, snapshots
+from kvbus_modes.cp.rebalancing.replica_moves import Moving
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
 
 BUDGET_BYTES = 50_000

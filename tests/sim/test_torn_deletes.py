@@ -3,7 +3,7 @@
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
-from kvbus_modes.cp import log_budget
+from kvbus_modes.cp.raft import log_budget
 
 KEYSPACE = Keyspace(name="default", mode="cp")
 TORN_KEY = KEYSPACE.engine_head(0) + b"torn"

@@ -10,7 +10,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, WRITE_HEAD_BYTES, judged_digest, read_write, write_payload
-from kvbus_modes.ap.versions.acceptance import all_sound
+from kvbus_modes.ap.versions.incoming import all_sound
 from kvbus_modes.ap.versions.record import assemble, encode_one, spans
 from tests.sim.world import World
 

@@ -15,8 +15,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from kvbus.assembly import assemble
-from kvbus.config import Listen, NodeConfig
+from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import Node
@@ -25,7 +24,8 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.errors import ReadOnly
-from kvbus.identity import NodeIdentity
+from kvbus.node.assembly import assemble
+from kvbus.node.identity import NodeIdentity
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.ports.mode import Limits, ModePlugin

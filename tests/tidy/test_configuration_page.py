@@ -6,7 +6,7 @@ import re
 import tomllib
 from pathlib import Path
 
-from kvbus.config import load_config
+from kvbus.config.loader import load_config
 from tests.tidy.tree import CHECKOUT
 
 

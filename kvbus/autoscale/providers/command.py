@@ -17,8 +17,8 @@ from tempfile import TemporaryFile
 
 from kvbus.autoscale.providers import oldest_newcomer
 from kvbus.autoscale.view import View
+from kvbus.config.data_centres import emptiest
 from kvbus.errors import ConfigError, KvbusError
-from kvbus.sites import emptiest
 
 _MOST_SECONDS = 1800.0
 

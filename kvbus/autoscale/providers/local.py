@@ -10,8 +10,8 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from kvbus.autoscale.providers import oldest_newcomer
 from kvbus.autoscale.view import View
 from kvbus.errors import ConfigError
+from kvbus.local.add_node import begin_another, next_name, stop_for_good
 from kvbus.local.folder import ClusterFolder
-from kvbus.local.growth import begin_another, next_name, stop_for_good
 from kvbus.local.launch import start_stopped
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from kvbus.cli.demo.measured import Measured
+from kvbus.cli.demo.results import Measured
 from kvbus.cli.output import Output, failures_shown
-from kvbus.shell import own_command
+from kvbus.system.shell_quoting import own_command
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -42,20 +42,20 @@ def _scale(console: Console) -> list[Measured]:
 
 
 def _all(console: Console, begun: float) -> list[Measured]:
-    from kvbus.cli.demo import cut, owners, story
-    from kvbus.cli.demo.answered import KEYSPACES, Answered
+    from kvbus.cli.demo import basics, network_partition, sloppy_quorum
+    from kvbus.cli.demo.availability import KEYSPACES, Answered
     from kvbus.local.temporary import TemporaryCluster
 
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write synced to disk")
     answered = Answered()
     with TemporaryCluster(3, {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}) as stage:
         measured = [Measured("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
-        measured += story.load_and_verify(stage, console)
-        measured += story.siblings(stage, console)
-        measured += story.death(stage, console, answered)
-        measured += story.return_of_the_node(stage, console)
-        measured += cut.act(stage, console, answered)
-    return measured + owners.act(console)
+        measured += basics.load_and_verify(stage, console)
+        measured += basics.siblings(stage, console)
+        measured += basics.death(stage, console, answered)
+        measured += basics.return_of_the_node(stage, console)
+        measured += network_partition.act(stage, console, answered)
+    return measured + sloppy_quorum.act(console)
 
 
 def _show(console: Console, measured: Sequence[Measured]) -> None:

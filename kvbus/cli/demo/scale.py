@@ -10,7 +10,7 @@ from kvbus.autoscale.controller import Controller
 from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.local import LocalProvider
 from kvbus.autoscale.view import View, Watch
-from kvbus.cli.demo.measured import DemoFailed, Measured, check
+from kvbus.cli.demo.results import DemoFailed, Measured, check
 from kvbus.cli.demo.traffic import Traffic
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.temporary import TemporaryCluster

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from threading import Event, Thread
 from time import monotonic
 
-from kvbus.cli.demo.measured import check
+from kvbus.cli.demo.results import check
 from kvbus.client import Client, GetReply
 
 _CLIENTS = 4

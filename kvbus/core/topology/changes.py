@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from kvbus.core.features import needed_by
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.membership.features import needed_by
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.topology.document import Document, Entry, Move, Rows
 from kvbus.core.topology.member import Member

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, cast
 from zlib import crc32
 
-from kvbus.core.features import FEATURES, gated_settings, gated_values
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.membership.features import FEATURES, gated_settings, gated_values
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 

@@ -13,15 +13,15 @@ from functools import partial
 from math import inf
 from random import Random
 
-from kvbus.core.gossip import GOSSIP_JOB
 from kvbus.core.links import Links
+from kvbus.core.membership.gossip import GOSSIP_JOB
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
+from kvbus.core.topology.change_requests import Wishes
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
-from kvbus.core.topology.pace import Pace
 from kvbus.core.topology.paxos import (
     ACCEPT,
     ACCEPTED,
@@ -33,8 +33,8 @@ from kvbus.core.topology.paxos import (
     Paxos,
     telling,
 )
+from kvbus.core.topology.rebalance_estimate import Pace
 from kvbus.core.topology.tables import Topology
-from kvbus.core.topology.wishes import Wishes
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode

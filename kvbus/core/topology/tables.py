@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvbus.core.addresses import in_domain, is_wildcard
-from kvbus.core.failure_detector import Verdict
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.membership.addresses import in_domain, is_wildcard
+from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.placement.preference import spread_firsts
 from kvbus.core.placement.ring import partition_shift

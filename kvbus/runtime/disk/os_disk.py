@@ -14,7 +14,7 @@ from kvbus.errors import ConfigError
 from kvbus.ports.disk import BLANK_NAME
 from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, make_anew, stamp_of
-from kvbus.runtime.disk.write_out import begin_to_write_out
+from kvbus.runtime.disk.writeback import begin_to_write_out
 from kvbus.runtime.open_files import most_read_files
 
 _LOCK_NAME = "LOCK"

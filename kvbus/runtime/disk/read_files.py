@@ -13,7 +13,7 @@ from errno import EBADF, EINVAL, EIO, EMFILE, ENFILE
 from pathlib import Path
 
 from kvbus.errors import CorruptionError
-from kvbus.runtime.disk.separate_files import SeparateFiles
+from kvbus.runtime.disk.private_descriptors import SeparateFiles
 
 _NO_MORE = (EMFILE, ENFILE)
 _TRIES = 8

@@ -15,7 +15,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from kvbus.core.grants import Grant, Withdrawn
+from kvbus.core.authorization import Grant, Withdrawn
 from kvbus.errors import ConfigError
 from kvbus.runtime.transport.sockets import Log, has_message, monitor_events, open_monitor
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, KeyPair, client_grants, cluster_keys

@@ -13,8 +13,8 @@ from math import inf
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from kvbus.host_names import HostNames
 from kvbus.runtime.transport.sockets import Log, has_message
+from kvbus.system.dns import HostNames
 
 # How long an address has before the next one, or the same one again, is dialled. Doubled from round to round.
 _FIRST_PAUSE_SECONDS = 2.0

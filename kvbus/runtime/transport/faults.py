@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
-from kvbus.core.faults import FaultyWay
+from kvbus.core.faults.link_rules import FaultyWay
 from kvbus.core.types import NodeIndex
 from kvbus.wire.fault_requests import End, FaultOrder, fault_order, rule_map
 

@@ -13,7 +13,7 @@ from time import monotonic
 
 import zmq
 
-from kvbus.core.faults import FaultyWay
+from kvbus.core.faults.link_rules import FaultyWay
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.dialing import Dialer

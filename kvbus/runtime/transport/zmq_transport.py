@@ -18,7 +18,6 @@ from kvbus.core.tick import Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
-from kvbus.host_names import HostNames, Resolve, resolve
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.client_port import ClientPort
@@ -28,6 +27,7 @@ from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPor
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import Log, SocketSettings, bind, open_context, open_socket
+from kvbus.system.dns import HostNames, Resolve, resolve
 from kvbus.wire.client_requests import Intake
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES

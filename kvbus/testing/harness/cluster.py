@@ -8,10 +8,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, cast
 
-from kvbus.client.blocking import BlockingOperations
+from kvbus.client.sync.operations import BlockingOperations
+from kvbus.config.data_centres import spelt_out
+from kvbus.core.faults.partition_spec import Way, parted_ways
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.partition_spec import Way, parted_ways
-from kvbus.sites import spelt_out
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
@@ -82,7 +82,7 @@ class Cluster(ABC):
         write_history(self.history(), Path(path))
 
     def partition(self, text: str) -> Trouble:
-        """Cut the network: ``"n1 | n2,n3"``; see :mod:`kvbus.core.partition_spec` for bridges and one-way cuts.
+        """Cut the network: ``"n1 | n2,n3"``; see :mod:`kvbus.core.faults.partition_spec` for bridges and one-way cuts.
 
         The name of a data centre stands for its nodes: ``"east | west"``.
 

@@ -7,14 +7,14 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.client import AsyncClient, Client
-from kvbus.client.machine import Routing
+from kvbus.client.machine.state_machine import Routing
+from kvbus.config.data_centres import Sites
+from kvbus.core.faults.partition_spec import Way
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.partition_spec import Way
 from kvbus.errors import ClientError, ConfigError
 from kvbus.local.folder import LocalNode
 from kvbus.local.launch import StartError, readiness
 from kvbus.local.temporary import TemporaryCluster
-from kvbus.sites import Sites
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, NotConverged
 

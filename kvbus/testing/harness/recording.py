@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Self, TypeVar, Unpack, cast
 
-from kvbus.client.blocking import BlockingOperations
-from kvbus.client.options import CasOptions, ReadOptions, WriteOptions
+from kvbus.client.api.options import CasOptions, ReadOptions, WriteOptions
 from kvbus.client.replies import GetReply, PutReply
+from kvbus.client.sync.operations import BlockingOperations
 from kvbus.errors import ClientError
 from kvbus.testing.history import Outcome
 from kvbus.testing.recorder import Recorder

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 
+from kvbus.config.data_centres import Sites
+from kvbus.core.faults.partition_spec import Way
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.partition_spec import Way
 from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from kvbus.sites import Sites
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, NotConverged
 

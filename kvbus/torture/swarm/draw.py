@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
 
-from kvbus.sites import WITNESS, Sites
+from kvbus.config.data_centres import WITNESS, Sites
 from kvbus.torture.nemesis import Nemesis, rounded
 from kvbus.torture.plan import BOTH_MODES, SWARM, WORKLOADS, Fault, Plan
 

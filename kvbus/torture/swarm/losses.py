@@ -6,7 +6,7 @@ from collections.abc import Callable
 from math import inf
 
 from kvbus.sim.world import World
-from kvbus.torture.trouble import Trouble
+from kvbus.torture.fault_injector import Trouble
 
 _REPAIR_SECONDS = 6.0
 """Replicas that have been connected and healthy for this long have caught up with each other."""

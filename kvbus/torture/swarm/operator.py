@@ -15,9 +15,9 @@ from typing import NamedTuple, cast
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
+from kvbus.torture.fault_injector import Trouble
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.losses import Losses
-from kvbus.torture.trouble import Trouble
 
 _POLL_SECONDS = 0.1
 _RESTART_SECONDS = 1.0

@@ -9,7 +9,7 @@ from typing import cast
 from kvbus.sim.plain_client import Fields, PlainClient, Then
 from kvbus.sim.world import World
 from kvbus.testing.history import Outcome
-from kvbus.torture.registers import DEADLINE_MS, PATIENCE_SECONDS
+from kvbus.torture.workloads.registers import DEADLINE_MS, PATIENCE_SECONDS
 
 
 class Session:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap import frames
-from kvbus_modes.ap.coordination import OPERATIONS
+from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 from kvbus_modes.ap.mode import ApMode
 from kvbus_modes.ap.versions.context import Context
 

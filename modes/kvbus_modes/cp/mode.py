@@ -10,9 +10,9 @@ from typing import cast
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
-from kvbus.core.forward_filter import ForwardFilter
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Locator
+from kvbus.core.ordering.duplicate_filter import ForwardFilter
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
@@ -21,17 +21,17 @@ from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError
 from kvbus.ports.mode import Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.calls import MODE, Calls, parts
-from kvbus_modes.cp.carry_frames import read_ask
-from kvbus_modes.cp.entries import Outcome
 from kvbus_modes.cp.frames import Answer, Asked, Moved
-from kvbus_modes.cp.gathering import Gathering
-from kvbus_modes.cp.local_reads import LocalReads
-from kvbus_modes.cp.reading import read_here
-from kvbus_modes.cp.replicas import Replicas
-from kvbus_modes.cp.request import Reply, Request
-from kvbus_modes.cp.requests import Requests
-from kvbus_modes.cp.scans import Scans
+from kvbus_modes.cp.raft.entries import Outcome
+from kvbus_modes.cp.raft.replicas import Replicas
+from kvbus_modes.cp.rebalancing.frames import read_ask
+from kvbus_modes.cp.requests.calls import MODE, Calls, parts
+from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.requests.leader_reads import read_here
+from kvbus_modes.cp.requests.local_reads import LocalReads
+from kvbus_modes.cp.requests.pending import Reply, Request
+from kvbus_modes.cp.requests.put_batching import Gathering
+from kvbus_modes.cp.requests.scans import Scans
 
 OPERATIONS: Mapping[str, frozenset[str]] = {
     "get": frozenset({"stale", "receipt"}),

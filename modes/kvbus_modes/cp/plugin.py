@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.calls import MODE
 from kvbus_modes.cp.frames import FRAME_KINDS
 from kvbus_modes.cp.mode import OPERATIONS, CpMode
+from kvbus_modes.cp.requests.calls import MODE
 
 
 class CpPlugin:

@@ -11,8 +11,8 @@ from struct import Struct
 from typing import NamedTuple
 
 from kvbus_storage.checksum import extend
+from kvbus_storage.file_names import NumberedNames
 from kvbus_storage.format_error import FormatError, VersionError
-from kvbus_storage.numbered_names import NumberedNames
 
 VERSION = 1
 BASE_NAME = "log-base"

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
 from kvbus_storage.lsm.merge import Chunk, merge
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.format import Index, table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import read_entries, read_footer, read_index
 from kvbus_storage.table.writer import TableMeta
+from kvbus_storage.tombstone import REMOVED
 
 _READ_BYTES = 128 << 10
 _READ_BLOCKS = 64

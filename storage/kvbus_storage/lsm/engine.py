@@ -21,19 +21,19 @@ from kvbus_storage.log.payload import encode_batch, encode_keys
 from kvbus_storage.log.recovery import LogTail
 from kvbus_storage.logged_engine import LoggedEngine
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.drops import Drop
+from kvbus_storage.lsm.compaction_picker import Order
 from kvbus_storage.lsm.ingestion import Ingestion, key_range
 from kvbus_storage.lsm.levels import Probes
 from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
-from kvbus_storage.lsm.picking import Order
+from kvbus_storage.lsm.range_deletions import Drop
 from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.lsm.view import View, scan_all
 from kvbus_storage.memtable import Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.cache import BlockCache
+from kvbus_storage.tombstone import REMOVED
 
 _LEAST_CACHE_BYTES = 1 << 20
 _MOST_SEGMENTS = 32

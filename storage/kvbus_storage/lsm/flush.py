@@ -18,9 +18,9 @@ from kvbus_storage.log.payload import (
 )
 from kvbus_storage.log.reader import read_records, read_records_back
 from kvbus_storage.lsm.merge import Chunk
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import TableMeta
+from kvbus_storage.tombstone import REMOVED
 
 _CHUNK_KEYS = 4096
 

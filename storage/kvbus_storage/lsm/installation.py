@@ -9,9 +9,9 @@ from kvbus.errors import CorruptionError, ReadOnly, WorkerDied
 from kvbus_storage.disk_space import is_lack_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.lsm.catalog import Catalog
+from kvbus_storage.lsm.compaction_picker import fitting_guards
 from kvbus_storage.lsm.manifest_format import Edit
-from kvbus_storage.lsm.pace import Pace
-from kvbus_storage.lsm.picking import fitting_guards
+from kvbus_storage.lsm.throttling import Pace
 from kvbus_storage.options import EngineOptions
 
 logger = logging.getLogger(__name__)

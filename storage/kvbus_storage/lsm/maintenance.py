@@ -21,21 +21,21 @@ from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import segment_name
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 from kvbus_storage.lsm.compaction import CompactionTask, Input, compact
-from kvbus_storage.lsm.drops import Drop, hidden_by
+from kvbus_storage.lsm.compaction_picker import Compaction, Order, Picker
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
 from kvbus_storage.lsm.ingestion import Ingestion, Ingestions, IngestTask, ingest
 from kvbus_storage.lsm.installation import Installer
 from kvbus_storage.lsm.manifest_format import AddedTable, Edit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
-from kvbus_storage.lsm.pace import Pace
-from kvbus_storage.lsm.picking import Compaction, Order, Picker
-from kvbus_storage.lsm.sweep import Sweeper, SweepTask, sweep
+from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
+from kvbus_storage.lsm.range_deletions import Drop, hidden_by
+from kvbus_storage.lsm.throttling import Pace
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.format import table_number
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, SHORT_SYNC_BYTES, TableMeta
+from kvbus_storage.tombstone import REMOVED
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from itertools import repeat
 
 from kvbus.core.types import Lsn
 from kvbus_storage.memtable import Memtable
-from kvbus_storage.removed import REMOVED
+from kvbus_storage.tombstone import REMOVED
 
 _LEAST_FREED, _FREED_SHARE, _MOST_FREED_AT_ONCE, _USUAL_ENTRY_BYTES = 512, 32, 64, 256
 

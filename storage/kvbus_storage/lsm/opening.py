@@ -14,14 +14,14 @@ from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range
 from kvbus_storage.log.recovery import read_base, recover_log
 from kvbus_storage.lsm.catalog import open_catalog, remove_files
-from kvbus_storage.lsm.drops import Drop, hidden_by
 from kvbus_storage.lsm.engine import LsmEngine, Recovered
 from kvbus_storage.lsm.memtables import Memtables
+from kvbus_storage.lsm.range_deletions import Drop, hidden_by
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.cache import BlockCache
+from kvbus_storage.tombstone import REMOVED
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from kvbus.core.types import Lsn
 from kvbus_storage.lsm.levels import Levels, Probes
 from kvbus_storage.lsm.merge import Chunk, merge
 from kvbus_storage.memtable import Memtable
-from kvbus_storage.removed import REMOVED
+from kvbus_storage.tombstone import REMOVED
 
 
 class View:

@@ -12,7 +12,7 @@ from itertools import accumulate, pairwise
 from struct import Struct
 from typing import NamedTuple
 
-from kvbus_storage.removed import REMOVED
+from kvbus_storage.tombstone import REMOVED
 
 _HEAD = Struct("<IIIII")
 _HEAD_BYTES = _HEAD.size
@@ -26,7 +26,7 @@ _OBJECT_BYTES = 360
 
 
 def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode ascending ``keys`` and what stands at them, :data:`~kvbus_storage.removed.REMOVED` included."""
+    """Encode ascending ``keys`` and what stands at them, :data:`~kvbus_storage.tombstone.REMOVED` included."""
     count = len(keys)
     cut = _common_bytes(keys[0], keys[-1])
     prefix = keys[0][:cut]

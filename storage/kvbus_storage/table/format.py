@@ -14,8 +14,8 @@ from struct import error as struct_error
 
 from kvbus.core.columns import ColumnError, count_items, pack_column, unpack_full_column
 from kvbus_storage.checksum import extend
+from kvbus_storage.file_names import NumberedNames
 from kvbus_storage.format_error import FormatError, VersionError
-from kvbus_storage.numbered_names import NumberedNames
 from kvbus_storage.table.compression import Compression, compress, decompress
 
 VERSION = 1

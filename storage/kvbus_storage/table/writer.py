@@ -12,7 +12,6 @@ from itertools import accumulate
 from operator import add
 
 from kvbus.ports.disk import Disk
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.block import encode_block
 from kvbus_storage.table.bloom import Filter, hash_keys
 from kvbus_storage.table.compression import Compression
@@ -24,6 +23,7 @@ from kvbus_storage.table.format import (
     separator,
     table_name,
 )
+from kvbus_storage.tombstone import REMOVED
 
 SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
 """Bytes that are written and synced at once: another file's sync waits for whatever a longer one has in flight."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvbus.core.key_text import engine_key_text
+from kvbus.core.key_format import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.format import VERSION
+from kvbus_storage.tombstone import REMOVED
 from kvbus_storage.tools.reports import in_order
 from kvbus_storage.tools.table_scan import Block, TableScan
 

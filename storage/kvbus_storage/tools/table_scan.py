@@ -11,12 +11,11 @@ from math import exp
 from struct import error as struct_error
 from typing import NamedTuple, TypeVar
 
-from kvbus.core.key_text import engine_key_text
+from kvbus.core.key_format import engine_key_text
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Damage
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.removed import REMOVED
 from kvbus_storage.table.block import DataBlock
 from kvbus_storage.table.bloom import PROBES_BYTES, Filter, hash_key
 from kvbus_storage.table.compression import StoredAs
@@ -31,6 +30,7 @@ from kvbus_storage.table.format import (
     table_number,
 )
 from kvbus_storage.table.writer import TableMeta
+from kvbus_storage.tombstone import REMOVED
 
 _KEY_CHARACTERS = 40
 _WAYS = {way.value: way.name.lower() for way in StoredAs}

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvbus_modes.ap.versions.siblings import EpochLease, joined_vector
-from kvbus_modes.ap.versions.vectors import own_entry_at
+from kvbus_modes.ap.versions.version_vectors import own_entry_at
 
 
 def note_removed(lease: EpochLease, records: Iterable[bytes]) -> None:

@@ -47,7 +47,7 @@ from kvbus_modes.ap.versions.record import (
     latest,
     spans,
 )
-from kvbus_modes.ap.versions.vectors import counter_at, newest_epoch, own_entry_at, with_next
+from kvbus_modes.ap.versions.version_vectors import counter_at, newest_epoch, own_entry_at, with_next
 
 MAX_COUNTER = 0xFFFF_FFFF_FFFF_FFFF
 LOGICAL_BITS = 16

@@ -1,0 +1,144 @@
+"""``kvbus autoscale``: add nodes while a cluster has much to do, and have them leave when it has not."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from time import monotonic, sleep, strftime
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.connection import addresses, key_for, told_place
+from kvbus.cli.options import ConnectOption, FolderOption
+from kvbus.cli.output import Output, failures_shown, say
+from kvbus.config.schema import read_toml
+from kvbus.errors import ConfigError
+from kvbus.local.folder import ClusterFolder
+
+if TYPE_CHECKING:
+    from kvbus.autoscale.controller import Controller
+    from kvbus.autoscale.metrics import AutoscaleMetrics
+    from kvbus.autoscale.providers import Provider
+    from kvbus.autoscale.settings import AutoscaleSettings
+    from kvbus.autoscale.view import Watch
+
+_WHEN, _WHO = "When", "Who starts and ends nodes"
+
+
+def _when(name: str, text: str) -> object:
+    return typer.Option(name, help=text, show_default=False, rich_help_panel=_WHEN)
+
+
+def _who(name: str, text: str) -> object:
+    return typer.Option(name, help=text, show_default=False, rich_help_panel=_WHO)
+
+
+def autoscale(
+    provider: Annotated[str | None, _who("--provider", "local, command or kubernetes.")] = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    least: Annotated[int | None, _when("--min", "Never fewer nodes. \\[default: 3]")] = None,
+    most: Annotated[int | None, _when("--max", "Never more nodes.")] = None,
+    target: Annotated[float | None, _when("--target", "How busy the nodes are to be. \\[default: 0.6]")] = None,
+    disk_target: Annotated[float | None, _when("--disk-target", "And how full, at most. \\[default: 0.7]")] = None,
+    out_after: Annotated[str | None, _when("--out-after", "Add after so long above it. \\[default: 2m]")] = None,
+    in_after: Annotated[str | None, _when("--in-after", "Remove after so long below. \\[default: 15m]")] = None,
+    pause: Annotated[str | None, _when("--pause", "Rest so long after each step. \\[default: 5m]")] = None,
+    every: Annotated[str | None, _when("--every", "Look so often. \\[default: 10s]")] = None,
+    add_command: Annotated[str | None, _who("--add-command", "command: starts the node KVBUS_NODE__NAME.")] = None,
+    remove_command: Annotated[str | None, _who("--remove-command", "command: ends it when it has left.")] = None,
+    statefulset: Annotated[str | None, _who("--statefulset", "kubernetes: its name. \\[default: kvbus]")] = None,
+    namespace: Annotated[str | None, _who("--namespace", "kubernetes: where it is. \\[default: default]")] = None,
+    http: Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve metrics here.")] = None,
+    config: Annotated[Path | None, typer.Option("--config", help="A TOML file with settings named as these.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what would be done.")] = False,
+) -> None:
+    """Let a cluster grow and shrink with its traffic; runs until it is ended, and can be started again anywhere."""
+    from kvbus.autoscale.controller import Controller
+    from kvbus.autoscale.metrics import AutoscaleMetrics
+    from kvbus.autoscale.settings import autoscale_settings
+
+    options = {
+        "provider": provider, "dir": folder and str(folder), "connect": connect, "min": least, "max": most,
+        "target": target, "disk_target": disk_target, "out_after": out_after, "in_after": in_after, "pause": pause,
+        "every": every, "add_command": add_command, "remove_command": remove_command, "statefulset": statefulset,
+        "namespace": namespace, "http": http, "dry_run": dry_run or None,
+    }  # fmt: skip
+    with failures_shown(Output.TABLE):
+        settings = autoscale_settings(read_toml(config) if config else {}, options)
+        place, connect = _place(settings)
+        addresses(place, connect)
+        provided = _provider(settings, place)
+        controller = Controller(
+            settings.rules,
+            cluster_watch(place, connect),
+            provided,
+            clock=monotonic,
+            tell=write_line,
+            is_dry=settings.dry_run,
+        )
+        metrics = AutoscaleMetrics(settings.rules)
+        if settings.http is not None:
+            metrics.serve(settings.http)
+        with suppress(KeyboardInterrupt):
+            _run(controller, metrics, settings.every, is_dry=settings.dry_run)
+
+
+def _place(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
+    """Return where the cluster is: its folder, or else its addresses."""
+    folder, connect = told_place(Path(settings.dir) if settings.dir else None, settings.connect)
+    return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
+
+
+def cluster_watch(place: Path | None, connect: str | None) -> Watch:
+    """Return what asks the nodes of a folder, and nobody else who has got their ports, or those at addresses."""
+    from kvbus.autoscale.view import Watch
+
+    where = partial(addresses, place, connect)
+    key = key_for(place, connect)
+    return Watch(where, key=key) if place is None else Watch(where, ClusterFolder(place).member_ids, key=key)
+
+
+def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
+    if settings.provider == "command":
+        from kvbus.autoscale.providers.command import CommandProvider
+
+        return CommandProvider(settings.add_command, settings.remove_command)
+    if settings.provider == "kubernetes":
+        from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect, core_api
+
+        return KubernetesProvider(settings.statefulset, settings.namespace, connect(), core_api())
+    from kvbus.autoscale.providers.local import LocalProvider, claim
+
+    if place is None:
+        raise ConfigError("provider local needs the cluster's folder; give --dir")
+    ClusterFolder(place).nodes()
+    if not settings.dry_run:
+        claim(ClusterFolder(place))
+    return LocalProvider(ClusterFolder(place))
+
+
+def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_dry: bool) -> None:
+    """Look again and again; a decision for no step is told when its cause is another one than before."""
+    told: tuple[int, str] | None = None
+    words = {1: "would add a node", 0: "no change", -1: "would remove a node"}
+    while True:
+        decision = controller.turn()
+        metrics.note(controller.cluster_name, decision, controller.last)
+        if (decision.step, decision.cause) != told and (is_dry or not decision.step):
+            write_line(f"{words[decision.step]} ({decision.cause}): {decision.reason}")
+        told = (decision.step, decision.cause)
+        sleep(every)
+
+
+def write_line(text: str) -> None:
+    """Print a line of the controller's log; one that cannot be written does not end the controller."""
+    try:
+        say(f"{strftime('%H:%M:%S')} {text}")
+    except BrokenPipeError:
+        raise
+    except OSError:
+        # The disk is full, say: then another node is needed all the more.
+        return

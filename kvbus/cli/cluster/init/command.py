@@ -1,0 +1,65 @@
+"""``kvbus init``: the command, and what it tells to do next."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.output import Output, failures_shown, say
+from kvbus.system.shell_quoting import shell_word
+
+if TYPE_CHECKING:
+    from kvbus.cli.cluster.init.plan import Plan
+
+_THERE = "/etc/kvbus"
+
+
+def init(
+    members: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME=ADDRESS,…",
+            help="Each machine's name and address; with data centres: NAME@DC=ADDRESS.",
+            show_default=False,
+        ),
+    ],
+    folder: Annotated[
+        Path, typer.Option("--dir", help="Gets the files; its name is the cluster's.", show_default=False)
+    ],
+    insecure: Annotated[bool, typer.Option("--insecure", help="Without keys: plain text, for everybody.")] = False,
+) -> None:
+    """Write the files of a cluster on several machines, and say what to do with them.
+
+    Where the folder has the files of a cluster, the machines are new ones for that.
+    """
+    from kvbus.cli.cluster.init.machines import machines
+    from kvbus.cli.cluster.init.plan import plan
+
+    with failures_shown(Output.TABLE):
+        made = plan(folder, machines(members), insecure=insecure)
+        made.write(folder)
+        _say_steps(folder, made)
+
+
+def _say_steps(folder: Path, made: Plan) -> None:
+    """Print commands that work as they stand, for people who may log in as root."""
+    from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, UNIT_FILE
+    from kvbus.security.key_files import FIRST_CLIENT
+
+    where = shell_word(folder)
+    own = f"{_THERE}/*.toml {_THERE}/*.key" if made.has_keys else f"{_THERE}/{CONFIG_FILE}"
+    key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.has_keys else ""
+    clients = [*made.asked, *(machine.client for machine in made.machines)]
+    say(f"{where} has a folder for each machine. There, as root, with kvbus in /opt/kvbus:")
+    say(f"  useradd --system kvbus; install -d {_THERE}")
+    say("From here:")
+    for machine in made.machines:
+        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_THERE}/")
+    say("On each machine:")
+    say(f"  chown kvbus {own}")
+    say(f"  systemctl enable --now {_THERE}/{UNIT_FILE}")
+    say("From here:")
+    say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
+    say("  kvbus status")

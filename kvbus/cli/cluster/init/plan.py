@@ -1,0 +1,136 @@
+"""What ``kvbus init`` writes: a folder for each machine, for a new cluster or for nodes that join one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.resources import files
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import cast
+
+from kvbus.cli.cluster.init.machines import Machine, check_places
+from kvbus.config.loader import load_config
+from kvbus.config.schema import read_toml
+from kvbus.errors import ConfigError
+from kvbus.local.config_files import cluster_name
+from kvbus.local.toml_writer import toml_text
+from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE
+from kvbus.security.new_keys import make_cluster
+
+CONFIG_FILE, UNIT_FILE, KEYS = "kvbus.toml", "kvbus.service", "keys"
+_HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
+_MOST_COPIES = 3
+# Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
+_RAFT_GROUPS, _THEIR_NODES = 8, 5
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """``shared``: the sections that all ``machines`` have alike; they join the nodes at the addresses ``asked``."""
+
+    machines: Sequence[Machine]
+    shared: Mapping[str, object]
+    asked: Sequence[str] = ()
+
+    @property
+    def has_keys(self) -> bool:
+        """Say whether the nodes look for keys beside their configuration."""
+        return _table(self.shared, "security").get("keys") == "."
+
+    def write(self, folder: Path) -> None:
+        """Write all files, or none.
+
+        Raises:
+            ConfigError: something has the name of what is to be written, or the cluster's keys are gone.
+            OSError: a file cannot be written.
+        """
+        makes_keys = self.has_keys and not self.asked
+        names = [machine.name for machine in self.machines]
+        if KEYS in names:
+            raise ConfigError(f"--members: the folder {KEYS} is for the keys; choose another name")
+        for name in [*names, KEYS] if makes_keys else names:
+            if (folder / name).exists():
+                raise ConfigError(f"{folder / name} is there already; move it away, or choose another --dir")
+        if self.has_keys and self.asked and not (folder / KEYS / CLUSTER_FILE).exists():
+            raise ConfigError(f"{folder / KEYS} has no {CLUSTER_FILE}; put the cluster's keys back there")
+        is_new = not folder.exists()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            with TemporaryDirectory(dir=folder, prefix=".new-") as place:
+                if makes_keys:
+                    make_cluster(Path(place, KEYS))
+                for machine in self.machines:
+                    self._write_machine(Path(place, machine.name), machine)
+                for made in sorted(Path(place).iterdir()):
+                    made.rename(folder / made.name)
+        except BaseException:
+            if is_new:
+                with suppress(OSError):
+                    folder.rmdir()
+            raise
+
+    def _write_machine(self, place: Path, machine: Machine) -> None:
+        place.mkdir()
+        settings = toml_text({**machine.own_settings(joins=bool(self.asked)), **self.shared})
+        (place / CONFIG_FILE).write_text(_HEADING.format(machine.name) + settings, encoding="utf-8")
+        (place / UNIT_FILE).write_bytes(files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_bytes())
+        if self.has_keys:
+            # Links: whenever the folder is copied to its machine, the newest keys are.
+            for name in (CLUSTER_FILE, CLIENTS_FILE):
+                (place / name).symlink_to(Path("..", KEYS, name))
+
+
+def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
+    """Return what ``folder`` gets: a new cluster, or nodes for the one whose files it holds.
+
+    Raises:
+        ConfigError: a file there cannot be read, or the nodes cannot join that cluster.
+    """
+    configs = {path: read_toml(path) for path in sorted(folder.glob(f"*/{CONFIG_FILE}"))}
+    if not configs:
+        return Plan(machines, _first(cluster_name(folder.absolute()), machines, insecure=insecure))
+    if insecure:
+        raise ConfigError(f"{folder} has the files of a cluster, which new nodes join as it is; leave out --insecure")
+    return _joining(configs, machines)
+
+
+def _first(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapping[str, object]:
+    groups = _RAFT_GROUPS
+    while groups * _THEIR_NODES < len(machines) * _RAFT_GROUPS:
+        groups *= 2
+    dcs = [each.dc for each in machines if each.dc]
+    copies = {"replicas": {dc: min(_MOST_COPIES, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
+    members = [each.member() for each in machines]
+    return {
+        "cluster": {"name": cluster, "raft_groups": groups, **copies, "initial_members": members},
+        "keyspaces": {"default": {"mode": "ap"}},
+        "security": {"insecure": True} if insecure else {"keys": "."},
+    }
+
+
+def _joining(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Machine]) -> Plan:
+    """Plan nodes with the settings that the others have."""
+    came_later = [load_config(path, {}) for path, each in configs.items() if "join" in _table(each, "cluster")]
+    had = next((each for each in configs.values() if "initial_members" in _table(each, "cluster")), None)
+    had = had or next(iter(configs.values()))
+    cluster = _table(had, "cluster")
+    members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
+    check_places([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
+    names = [machine.name for machine in machines]
+    # A node that has taken the place of a first member is elsewhere, and its own file says where.
+    clients = {each["name"]: each["client"] for each in members}
+    clients |= {member.name: member.client for config in came_later for member in config.members}
+    new = {machine.client: machine for machine in machines}
+    for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
+        if owner not in names and (same := new.get(clients.get(owner, ""))):
+            raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own")
+    # The address of a member that was given up may have a new owner.
+    asked = [client for name, client in clients.items() if name not in names and client not in new]
+    shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}
+    return Plan(machines, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)
+
+
+def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
+    return cast("Mapping[str, object]", settings.get(name, {}))

@@ -1,0 +1,341 @@
+"""``kvbus cluster``: a cluster of node processes on this machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kvbus.cli.options import OutputOption
+from kvbus.cli.output import Output, complain, failures_shown, print_json, say, table, waiting
+from kvbus.config.data_centres import Sites
+from kvbus.core.topology.document import Document
+from kvbus.errors import ConfigError
+from kvbus.local.folder import PORTS_A_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
+from kvbus.local.membership import departed, newest_document
+from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, free_base_port, reaches_outgoing
+from kvbus.system.shell_quoting import own_command, shell_word
+
+app = typer.Typer(help="Run a cluster of nodes on this machine.", no_args_is_help=True)
+
+DEFAULT_NODES = 3
+
+FolderOption = Annotated[
+    Path, typer.Option("--dir", envvar="KVBUS_DIR", help="The cluster's folder.", show_default=False)
+]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
+
+
+@app.command()
+def up(
+    folder: FolderOption,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, max=99, help=f"How many nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
+    ] = None,
+    mode: Annotated[str | None, typer.Option(help="The default keyspace's mode: ap or cp. \\[default: ap]")] = None,
+    base_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1024,
+            max=65_532,
+            help=f"The first node's first port; each has ten. \\[default: {DEFAULT_BASE_PORT}]",
+            show_default=False,
+        ),
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option(help="A TOML file with settings for all nodes, added to those that they have.")
+    ] = None,
+    secure: Annotated[
+        bool, typer.Option("--secure", help="Give it keys: all is encrypted, and only clients with a key get in.")
+    ] = False,
+    dcs: Annotated[
+        str | None,
+        typer.Option(
+            help="Nodes in several data centres instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"
+        ),
+    ] = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Start a cluster and wait until it is ready.
+
+    A folder that holds a stopped cluster starts that one again, with its data and, where no option says otherwise,
+    its settings.
+    """
+    from kvbus.local.config_files import settled
+
+    with failures_shown(output):
+        if mode not in (None, "ap", "cp"):
+            raise typer.BadParameter(f"there is no mode {mode!r}; choose ap or cp", param_hint="--mode")
+        place = ClusterFolder(folder)
+        with place.changing():
+            before = settled(place) if place.exists() else []
+            sites = None if dcs is None else _sites(place, dcs, nodes)
+            count = nodes if sites is None else len(sites.dcs)
+            kept = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
+            chosen = _prepared(place, count, mode, base_port, config, secure=secure, sites=sites)
+            with _as_before_on_failure(place, before, kept):
+                _launch(place, chosen)
+        if output is Output.JSON:
+            _print_nodes(place.nodes(), output)
+            return
+        names = f"{len(chosen)} nodes are" if len(chosen) > 1 else "1 node is"
+        say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
+        say(f"  {own_command()} put greeting hello --dir {shell_word(folder)}")
+        say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
+
+
+@contextmanager
+def _as_before_on_failure(
+    place: ClusterFolder, before: Sequence[LocalNode], kept: Mapping[Path, bytes]
+) -> Generator[None]:
+    """Take back ports and settings that no node starts with: they are not to be the cluster's from now on."""
+    from kvbus.local.launch import StartError
+
+    try:
+        yield
+    except BaseException as error:
+        if before:
+            # On a full disk it goes on naming processes that have ended.
+            with suppress(OSError):
+                place.write([replace(node, pid=None) for node in before])
+        else:
+            place.path.unlink(missing_ok=True)
+        for path, content in kept.items():
+            # A full disk may have no room for what is written over.
+            if path.read_bytes() != content:
+                path.write_bytes(content)
+        if isinstance(error, StartError) and before:
+            fix = f"start those that can one by one: kvbus cluster start NAME --dir {shell_word(place.folder)}"
+            raise StartError(f"{error}. All nodes were stopped again; {fix}") from error
+        raise
+
+
+def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
+    """Start stopped nodes, noting each process as soon as there is one, and wait until all are ready, or none runs."""
+    from kvbus.local.launch import Started, start, wait_until_ready
+
+    launched: list[Started] = []
+    try:
+        for node in nodes:
+            launched.append(start(node))
+            known = [replace(each.node, pid=each.process.pid) for each in launched]
+            place.write(known + nodes[len(known) :])
+        with waiting("starting") as progress:
+            wait_until_ready(launched, [], progress)
+    except BaseException:
+        for each in launched:
+            each.process.kill()
+        for each in launched:
+            each.process.wait()
+        raise
+
+
+def _prepared(
+    place: ClusterFolder,
+    nodes: int | None,
+    mode: str | None,
+    base_port: int | None,
+    config: Path | None,
+    *,
+    secure: bool,
+    sites: Sites | None,
+) -> list[LocalNode]:
+    """Return the stopped nodes to start, their ports free, their folders and configuration files in place."""
+    from kvbus.local.config_files import write_configs
+
+    before = place.nodes() if place.exists() else []
+    alive = [node.name for node in before if node.is_running()]
+    if alive:
+        where = f"--dir {shell_word(place.folder)}"
+        raise ConfigError(
+            f"the cluster in {place.folder} is running already ({', '.join(alive)}); stop it with: "
+            f"kvbus cluster down {where}, or start one node of it with: kvbus cluster start NAME {where}"
+        )
+    document = newest_document(before)
+    before = _members(before, document)
+    if before and nodes not in (None, len(before)):
+        raise ConfigError(
+            f"{place.folder} holds the data of {len(before)} nodes, not {nodes}; leave out --nodes, and when it runs "
+            f"add nodes with: kvbus cluster add --dir {shell_word(place.folder)}"
+        )
+    if document is not None and base_port not in (None, _base_port(before[0])):
+        raise ConfigError(
+            f"nodes have joined or left the cluster in {place.folder}, which keeps its addresses since; "
+            "leave out --base-port"
+        )
+    for node in before:
+        node.wait_for_end()
+    stopped = [replace(node, pid=None) for node in before]
+    if stopped and mode is None and base_port is None and config is None and not secure:
+        check_ports(stopped)
+        return stopped
+    planned = stopped
+    if not stopped or (base_port is not None and document is None):
+        count = len(before) or nodes or DEFAULT_NODES
+        planned = [planned_node(place.folder, number, base_port or DEFAULT_BASE_PORT) for number in range(count)]
+    check_ports(planned)
+    if base_port is not None:
+        _warn_of_outgoing(range(base_port, base_port + PORTS_A_NODE * len(planned)))
+    write_configs(planned, mode=mode, extra=config, environ=os.environ, secure=secure, sites=sites)
+    return planned
+
+
+def _sites(place: ClusterFolder, dcs: str, nodes: int | None) -> Sites:
+    if nodes is not None:
+        raise typer.BadParameter("--dcs says how many nodes there are; leave out --nodes", param_hint="--nodes")
+    if place.exists():
+        raise ConfigError(f"{place.folder} holds a cluster, whose nodes lie where they do; leave out --dcs")
+    return Sites.read(dcs)
+
+
+def _members(nodes: list[LocalNode], document: Document | None) -> list[LocalNode]:
+    """Pass over nodes that have left the cluster since they were started, and say so."""
+    gone = departed(nodes, document)
+    for node in gone:
+        complain(f"{node.name} has left the cluster and is not started; its folder can be deleted: {node.folder}")
+    return [node for node in nodes if node not in gone]
+
+
+def _warn_of_outgoing(ports: range) -> None:
+    taken = reaches_outgoing(ports)
+    if taken is not None:
+        free = free_base_port(len(ports) // PORTS_A_NODE)
+        complain(
+            f"ports {taken[0]} to {taken[-1]} are this system's for outgoing connections, so a node may find its port "
+            f"taken when it starts again; --base-port {free} is free"
+        )
+
+
+def _base_port(first: LocalNode) -> int:
+    return int(first.client.rpartition(":")[2])
+
+
+@app.command()
+def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
+    """Stop all nodes cleanly; their data stay."""
+    with failures_shown(output):
+        place = ClusterFolder(folder)
+        running = [node for node in place.nodes() if node.is_running()]
+        for node in running:
+            node.request_stop()
+        with waiting("stopping") as progress:
+            for number, node in enumerate(running):
+                progress(number, len(running))
+                if not node.wait_for_end():
+                    node.kill()
+                    complain(f"{node.name} did not stop within {STOP_SECONDS:.0f} s and was killed")
+        place.note_stopped(*(node.name for node in place.nodes()))
+        if output is Output.JSON:
+            _print_nodes(place.nodes(), output)
+        else:
+            say(f"stopped {', '.join(node.name for node in running)}" if running else "no node was running")
+
+
+@app.command()
+def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
+    """Show the nodes' processes."""
+    with failures_shown(output):
+        _print_nodes(ClusterFolder(folder).nodes(), output)
+
+
+@app.command()
+def start(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
+    """Start one stopped node and wait until it is ready."""
+    from kvbus.local.launch import readiness, start_stopped, wait_until_ready
+    from kvbus.local.membership import departed, newest_document
+
+    with failures_shown(output):
+        place = ClusterFolder(folder)
+        started = start_stopped(place, name)
+        node = place.node(name)
+        if started is None:
+            resume = f"kvbus resume {name} --dir {shell_word(folder)}"
+            fix = f", but paused; let it go on with: {resume}" if node.is_paused() else ""
+            after(place, name, f"{name} is running already{fix}", output)
+            return
+        try:
+            nodes = place.nodes()
+            absent = {name, *(each.name for each in departed(nodes, newest_document(nodes)))}
+            others = [each for each in nodes if each.name not in absent and each.is_running() and not each.is_paused()]
+            faults = _faults_at(folder, others)
+            with waiting("starting") as progress:
+                # Links that are cut on purpose will not come up, however long one waits.
+                wait_until_ready([started], [] if faults else others, progress)
+        except BaseException:
+            started.process.kill()
+            started.process.wait()
+            place.note_stopped(name)
+            raise
+        more = f", its links not waited for ({'; '.join(faults)})" if faults else ""
+        lacks_data = readiness(node.http).get("lacks_data")
+        state = "serves, and is being filled by the others," if lacks_data else "is ready"
+        after(place, name, f"{name} {state} at {node.client}{more}", output)
+
+
+@app.command()
+def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
+    """Stop one node cleanly (SIGTERM)."""
+    with failures_shown(output):
+        place = ClusterFolder(folder)
+        node = place.node(name)
+        told = f"{name} was not running"
+        if node.is_running():
+            told = f"stopped {name}" if node.stop() else f"{name} did not stop in time and was killed"
+        place.note_stopped(name)
+        after(place, name, told, output)
+
+
+@app.command()
+def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
+    """End one node at once, as a crash would (SIGKILL)."""
+    with failures_shown(output):
+        place = ClusterFolder(folder)
+        node = place.node(name)
+        told = f"{name} was not running"
+        if node.is_running():
+            node.kill()
+            told = f"killed {name}"
+        place.note_stopped(name)
+        after(place, name, told, output)
+
+
+def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
+    from kvbus.cli.connection import Target, key_for
+    from kvbus.cli.faults.fault_requests import described, tell
+
+    key = key_for(folder, None)
+    answers = tell({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
+    return described([rule for answer in answers for rule in answer.rules])
+
+
+def after(place: ClusterFolder, name: str, told: str, output: Output) -> None:
+    """Print the outcome of a command on one node: ``told`` for people, the node's entry for programs."""
+    if output is Output.JSON:
+        _print_nodes([place.node(name)], output)
+    else:
+        say(told)
+
+
+def _print_nodes(nodes: list[LocalNode], output: Output) -> None:
+    if output is Output.JSON:
+        print_json({"nodes": [{**asdict(node), "state": _state(node)} for node in nodes]})
+        return
+    table(
+        ["node", "state", "pid", "client", "http"],
+        [[n.name, _state(n), str(n.pid or ""), n.client, f"http://{n.http}"] for n in nodes],
+    )
+    say("")
+    for node in nodes:
+        say(f"{node.name} keeps its data in {node.data_dir}")
+
+
+def _state(node: LocalNode) -> str:
+    if node.is_running():
+        return "paused" if node.is_paused() else "running"
+    return "stopped" if node.pid is None else "ended"

@@ -1,0 +1,221 @@
+"""``kvbus cluster add``, ``kvbus leave`` and ``kvbus weight``: change who is in the cluster, and who holds how much.
+
+The cluster decides the change at once; the data move in the background, whether anybody waits for that or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from math import inf
+from pathlib import Path
+from time import monotonic, sleep
+from typing import Annotated, cast
+
+import typer
+
+from kvbus.cli.cluster.local import FolderOption as LocalFolderOption
+from kvbus.cli.cluster.local import after
+from kvbus.cli.connection import Connection, connected, moving_replicas, told_place
+from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, complain, failures_shown, print_json, say, waiting
+from kvbus.cli.status.ring import move_lines, moves
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ClientError, ConfigError
+from kvbus.local.folder import ClusterFolder, LocalNode
+
+_POLL_SECONDS = 0.5
+_DEADLINE_MS = 15_000
+_SEE = "kvbus ring shows what moves"
+_FOR_GOOD = "; stop it for good, and delete its data directory"
+
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", min=0.0, help="Wait at most so many seconds for the data; they move in any case.")
+]
+PreviewOption = Annotated[bool, typer.Option("--preview", help="Only say what would move.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
+
+
+def add(
+    folder: LocalFolderOption,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help="The new node's name; the next one if not given.")
+    ] = None,
+    timeout: TimeoutOption = 600.0,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Add a node to a running cluster on this machine; it takes over its share of the data."""
+    from kvbus.local.add_node import start_another
+
+    with failures_shown(output):
+        place = ClusterFolder(folder)
+        node = start_another(place, name)
+        with _going_on(f"{node.name} is a member, and goes on taking over its share"):
+            moved = _wait_for_data(folder, None, timeout)
+        told = f"{node.name} is a member and holds its share; it serves clients at {node.client}"
+        if not moved:
+            told = f"{node.name} is a member and serves clients at {node.client}; its share is on its way; {_SEE}"
+        after(place, node.name, told, output)
+
+
+def leave(
+    name: NameArgument,
+    lost: Annotated[
+        bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. NAME may be n3,n4.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --lost: even if acknowledged writes may be lost.")
+    ] = False,
+    preview: PreviewOption = False,
+    timeout: TimeoutOption = 600.0,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Have the other nodes take over all that a node holds; then it is no member any more."""
+    name = name.replace(" ", "")
+    fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
+    with failures_shown(output):
+        if not lost and (force or "," in name):
+            raise ConfigError("--force and several names are for nodes that will not come back; add --lost")
+        # Whoever broke off the wait may ask again when all has moved.
+        if _has_left(folder, connect, name):
+            if preview:
+                raise ConfigError(f"{name} has left already")
+        elif not _order(folder, connect, "leave", fields, preview, output):
+            return
+        elif away := ",".join(each for each in _away(folder, connect) if not lost or each not in name.split(",")):
+            complain(f"data may wait for who does not answer; if that is for good: kvbus leave {away} --lost")
+        with _going_on(f"{name} goes on leaving"):
+            moved = _wait_for_data(folder, connect, timeout, leaving=name)
+        is_gone = moved or _has_left(folder, connect, name)
+        local = [_removed_here(folder, connect, each) for each in name.split(",")] if is_gone else []
+        if output is Output.JSON:
+            print_json({"name": name, "gone": is_gone, "moved": moved})
+        elif is_gone:
+            for each, node in zip(name.split(","), local, strict=True):
+                end = f" and was stopped; its folder can be deleted: {node.folder}" if node else _FOR_GOOD
+                say(f"{each} has left{end}")
+            if not moved:
+                say(f"the others are still making copies of what it had; {_SEE}")
+        else:
+            say(f"{name} is leaving; its data are still on their way to the others; {_SEE}")
+        if not is_gone:
+            raise typer.Exit(EXIT_ERROR)
+
+
+def weight(
+    name: NameArgument,
+    share: Annotated[
+        float, typer.Argument(metavar="WEIGHT", min=0.01, help="1 for a usual node, 2 for one with twice the room.")
+    ],
+    preview: PreviewOption = False,
+    timeout: TimeoutOption = 600.0,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Have a node hold a larger or smaller share of the data."""
+    with failures_shown(output):
+        if not _order(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
+            return
+        with _going_on(f"{name} has weight {share:g}, and the data go on moving"):
+            moved = _wait_for_data(folder, connect, timeout)
+        if output is Output.JSON:
+            print_json({"name": name, "weight": share, "done": moved})
+        else:
+            say(f"{name} has weight {share:g}" + ("" if moved else f"; data are still moving; {_SEE}"))
+
+
+def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
+    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        return set(name.split(",")) <= {node.name for node in link.nodes} - {node.name for node in link.members}
+
+
+def _away(folder: Path | None, connect: str | None) -> list[str]:
+    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        return [node.name for node in link.members if node.status != "up" and not node.is_witness]
+
+
+@contextmanager
+def _going_on(what: str) -> Generator[None]:
+    """Say to whoever breaks off the wait that this is all that ends."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        complain(f"{what}; {_SEE}")
+        raise typer.Exit(EXIT_INTERRUPTED) from None
+
+
+def _order(
+    folder: Path | None,
+    connect: str | None,
+    operation: str,
+    fields: Mapping[str, object],
+    preview: bool,
+    output: Output,
+) -> bool:
+    """Order a change of the members, or say what it would move; say whether it was ordered."""
+    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        fields = {**fields, "preview": preview}
+        reply = link.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
+        if preview:
+            _print_preview(link, reply, output)
+    return not preview
+
+
+def _print_preview(link: Connection, reply: Mapping[str, object], output: Output) -> None:
+    counts = moves(link.nodes, moving_replicas(reply))
+    if output is Output.JSON:
+        print_json({"moves": [{"from": giver, "to": taker, "replicas": n} for (giver, taker), n in counts.items()]})
+        return
+    owners = cast("Sequence[Sequence[int]]", link.topology["owners"])
+    total = sum(map(len, owners))
+    say(f"{sum(counts.values())} of {total} replicas would move:" if counts else "nothing would move")
+    for line in move_lines(counts):
+        say(line)
+
+
+def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
+    """Wait until no data are on their way, and ``leaving`` is no member any more; say whether that is so."""
+    give_up = monotonic() + timeout
+    most, leaving_at = 0, inf
+    with waiting("moving", "replicas") as progress:
+        while True:
+            try:
+                with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+                    left = len(moving_replicas(link.topology))
+                    members: dict[str | None, bool] = {node.name: node.is_leaving for node in link.members}
+                    epoch = cast("int", link.topology["epoch"])
+            except ClientError as error:
+                # Whom it asked may be the one that leaves.
+                if monotonic() > give_up:
+                    complain(str(error))
+                    return False
+            else:
+                most = max(most, left)
+                progress(most - left, most)
+                if not left and leaving not in members:
+                    return True
+                if members.get(leaving):
+                    leaving_at = epoch
+                elif leaving in members and epoch > leaving_at:
+                    raise ConfigError(
+                        f"{leaving} stays, as another member was lost meanwhile; add a node and ask again"
+                    )
+            if monotonic() > give_up:
+                return False
+            sleep(_POLL_SECONDS)
+
+
+def _removed_here(folder: Path | None, connect: str | None, name: str) -> LocalNode | None:
+    """Stop a node of a cluster on this machine that has left, and take it off the list; None where it is none."""
+    from kvbus.local.add_node import stop_for_good
+
+    folder, connect = told_place(folder, connect)
+    if folder is None or connect is not None:
+        return None
+    place = ClusterFolder(folder)
+    if name not in [node.name for node in place.nodes()]:
+        return None
+    return stop_for_good(place, name)

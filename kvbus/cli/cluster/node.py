@@ -1,0 +1,56 @@
+"""``kvbus node`` and ``kvbus check-config``: one node from its configuration file."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, cast
+
+import typer
+
+from kvbus.cli.options import OutputOption
+from kvbus.cli.output import Output, complain, failures_shown, print_json, say
+
+ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML file.", show_default=False)]
+
+
+def node(config: ConfigOption) -> None:
+    """Run one node in the foreground; SIGTERM lets it finish what it has begun and end."""
+    # Until it serves there is nothing to finish. The first process of a container is not ended by a signal's default.
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda number, frame: os._exit(0))
+    from kvbus.config.loader import load_config
+    from kvbus.local.process import LOG_VARIABLE
+    from kvbus.system.child_process import import_nothing_from_here
+
+    import_nothing_from_here()
+    with failures_shown(Output.TABLE):
+        settings = load_config(config, os.environ)
+        from kvbus.runtime.server import run_node
+
+        code = run_node(settings, os.environ.get(LOG_VARIABLE))
+    raise typer.Exit(code)
+
+
+def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> None:
+    """Check a configuration and print it with the defaults filled in."""
+    from kvbus.config.loader import load_config
+    from kvbus.config.warnings import config_warnings
+    from kvbus.local.toml_writer import toml_text
+    from kvbus.security.key_files import client_grants, cluster_keys
+
+    with failures_shown(output):
+        settings = load_config(config, os.environ)
+        if settings.keys:
+            cluster_keys(Path(settings.keys))
+            client_grants(Path(settings.keys))
+        effective = settings.effective()
+        if output is Output.JSON:
+            print_json(cast("Mapping[str, object]", effective))
+        else:
+            say(f"# {config} is right; with the defaults filled in it says:\n")
+            say(toml_text(effective).rstrip())
+    for warning in config_warnings(settings):
+        complain(f"kvbus: {warning}")

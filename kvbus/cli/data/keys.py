@@ -1,0 +1,377 @@
+"""``kvbus put``, ``get``, ``delete`` and ``cas``: one key at a time."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from kvbus.cli.connection import Connection, connected
+from kvbus.cli.options import (
+    DEFAULT_DEADLINE_MS,
+    ConnectOption,
+    ContextOption,
+    DeadlineOption,
+    DebugOption,
+    FolderOption,
+    KeyArgument,
+    KeyspaceOption,
+    LevelOption,
+    OutputOption,
+    ReadPrimariesOption,
+    ReadQuorumOption,
+    ReceiptOption,
+    StaleOption,
+    TtlOption,
+    ValueOutputOption,
+    WritePrimariesOption,
+    WriteQuorumOption,
+)
+from kvbus.cli.output import (
+    EXIT_ERROR,
+    EXIT_NOT_FOUND,
+    Output,
+    complain,
+    failures_shown,
+    print_json,
+    readable,
+    say,
+    shown,
+    table,
+)
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import Unsupported
+from kvbus.system.shell_quoting import shell_word
+
+if TYPE_CHECKING:
+    from kvbus.client import GetReply, PutReply
+    from kvbus.client.api.options import WriteOptions
+
+_TOGETHER = 1000
+"""Keys that are deleted at a time."""
+
+ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="Text, or - for standard input.")]
+
+
+def put(
+    key: KeyArgument,
+    value: ValueArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ctx: ContextOption = None,
+    ttl_ms: TtlOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    receipt: ReceiptOption = False,
+    debug: DebugOption = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Store a value in place of the one that is there; with --ctx it replaces only what you read."""
+    context = _context(ctx)
+    data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
+    with failures_shown(output), connected(folder, connect, ks) as link:
+        reply = link.client.put(
+            _bytes(key), data, ctx=context, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
+        )
+        _print_write(link, "stored", key, reply, debug, output)
+
+
+def delete(
+    key: KeyArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ctx: ContextOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    receipt: ReceiptOption = False,
+    debug: DebugOption = False,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY.")] = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Delete a key; with --ctx only what you read."""
+    context = _context(ctx)
+    if prefix:
+        if ctx is not None or receipt or debug:
+            raise typer.BadParameter("deletes many keys; leave out what is about one", param_hint="--prefix")
+        _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
+        return
+    with failures_shown(output), connected(folder, connect, ks) as link:
+        reply = link.client.delete(
+            _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
+        )
+        is_kept = context == b"" and not link.newest_counts()
+        done = "removed nothing (the ctx is empty) of" if is_kept else "deleted"
+        _print_write(link, done, key, reply, debug, output)
+
+
+def _delete_all(
+    prefix: str, folder: Path | None, connect: str | None, ks: str, options: WriteOptions, output: Output
+) -> None:
+    count = 0
+    with failures_shown(output), connected(folder, connect, ks, "topology") as link:
+        keys = [entry.key for entry in link.client.scan(_bytes(prefix))]
+        for start in range(0, len(keys), _TOGETHER):
+            count += len(link.client.delete_many(keys[start : start + _TOGETHER], raise_on_error=True, **options))
+        if output is Output.JSON:
+            print_json({"deleted": count})
+        else:
+            say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key of {ks} begins with {prefix}")
+
+
+def get(
+    key: KeyArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    r: ReadQuorumOption = None,
+    pr: ReadPrimariesOption = None,
+    cl: LevelOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    receipt: ReceiptOption = False,
+    explain: Annotated[bool, typer.Option("--explain", help="Draw the request's way.")] = False,
+    stale: StaleOption = False,
+    debug: DebugOption = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Write the value alone, as it is stored.")] = False,
+    output: ValueOutputOption = None,
+) -> None:
+    """Read a key; several values are siblings, which concurrent writes left."""
+    shows_more = receipt or explain or debug
+    if raw and (shows_more or output is Output.JSON):
+        raise typer.BadParameter("writes the value alone: leave out what shows more", param_hint="--raw")
+    is_plain = output is None and not shows_more and not sys.stdout.isatty()
+    with failures_shown(output or Output.TABLE), connected(folder, connect, ks) as link:
+        reply = link.client.get(
+            _bytes(key),
+            r=r,
+            pr=pr,
+            cl=cl,
+            receipt=receipt,
+            explain=explain,
+            stale=stale,
+            with_ttl=True,
+            deadline_ms=deadline_ms,
+        )
+        resolving_put = _resolving_put(key, reply, folder, connect, ks)
+        if raw or (is_plain and len(reply.values) < 2):
+            _write_value(link, key, reply, resolving_put)
+        elif output is Output.JSON:
+            print_json(_get_map(link, key, reply, debug))
+        else:
+            _print_values(link, key, reply, debug, resolving_put)
+        if not reply.values:
+            raise typer.Exit(EXIT_NOT_FOUND)
+
+
+def cas(
+    key: KeyArgument,
+    value: ValueArgument,
+    rev: Annotated[int, typer.Option("--rev", min=0, help="The revision you read; 0: it must not exist.")],
+    ttl_ms: TtlOption = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    receipt: ReceiptOption = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Store a value only if the key is still at revision --rev, which put and get show (in CP keyspaces)."""
+    data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
+    with failures_shown(output), connected(folder, connect, ks) as link:
+        if link.mode() == "ap":
+            raise Unsupported(
+                f"cas is not served by keyspaces of mode ap, which {ks} is; "
+                "write with kvbus put --ctx and the context that kvbus get shows with --debug"
+            )
+        reply = link.client.cas(_bytes(key), data, rev=rev, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms)
+        _print_write(link, "stored", key, reply, False, output)
+
+
+def incr(
+    key: KeyArgument,
+    by: Annotated[int, typer.Option("--by", help="What to add; may be negative.")] = 1,
+    once: Annotated[
+        str | None, typer.Option("--id", help="A name for this increment: asked for again, it is done once.")
+    ] = None,
+    ttl_ms: TtlOption = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Add to the number at a key and print the new one (in CP keyspaces)."""
+    with failures_shown(output), connected(folder, connect, ks) as link:
+        number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
+    if output is Output.JSON:
+        print_json({"key": key, "number": number})
+    else:
+        say(str(number))
+
+
+def touch(
+    key: KeyArgument,
+    ttl_ms: Annotated[int, typer.Argument(metavar="MS", min=1, help="How long the value lives from now on.")],
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Have a value live for MS milliseconds from now on; get shows what is left of them."""
+    with failures_shown(output), connected(folder, connect, ks) as link:
+        is_there = link.client.touch(_bytes(key), ttl_ms, deadline_ms=deadline_ms)
+        if output is Output.JSON:
+            print_json({"key": shown(_bytes(key)), "touched": is_there})
+        elif is_there:
+            say(f"{readable(_bytes(key))} expires in {ttl_ms / 1000:,.1f} s")
+        else:
+            _complain_of_absence(link, key)
+        if not is_there:
+            raise typer.Exit(EXIT_NOT_FOUND)
+
+
+def _bytes(text: str) -> bytes:
+    # An argument that is not UTF-8 arrives with its bytes as surrogates.
+    return text.encode(errors="surrogateescape")
+
+
+def _context(given: str | None) -> bytes | None:
+    if given is None:
+        return None
+    try:
+        return bytes.fromhex(given)
+    except ValueError:
+        raise typer.BadParameter("must be the hex text of an earlier reply's ctx", param_hint="--ctx") from None
+
+
+def _version(link: Connection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
+    version: dict[str, object] = {
+        "ctx": reply.ctx.hex() if reply.ctx is not None else None,
+        "clock": link.clock(reply.ctx),
+        "rev": reply.rev,
+        "degraded": reply.degraded,
+    }
+    if debug:
+        version["dots"] = [
+            (server, epoch, counter)
+            for server, epoch, first, last in link.dots(reply.ctx)
+            for counter in range(first, last + 1)
+        ]
+    if reply.acks is not None:
+        version["acks"] = reply.acks
+    if reply.receipt is not None:
+        version["receipt"] = dict(reply.receipt)
+    return version
+
+
+def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
+    found: dict[str, object] = {
+        "key": shown(_bytes(key)),
+        "values": [shown(value) for value in reply.values],
+        **_version(link, reply, debug),
+    }
+    if any(life is not None for life in reply.ttls_ms):
+        found["ttls_ms"] = reply.ttls_ms
+    if reply.explain is not None:
+        found["explain"] = dict(reply.explain)
+    return found
+
+
+def _print_write(link: Connection, done: str, key: str, reply: PutReply, debug: bool, output: Output) -> None:
+    if output is Output.JSON:
+        print_json({"key": shown(_bytes(key)), **_version(link, reply, debug)})
+        return
+    version = f"clock {clock_text(link.clock(reply.ctx))}" if reply.rev is None else f"rev {reply.rev}"
+    say(f"{done} {readable(_bytes(key))}   {version}")
+    _print_worth(link, reply, debug, "stored it")
+
+
+def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str | None, ks: str) -> str:
+    """Return the command, ready for a shell, that replaces all that ``reply`` read."""
+    words = ["kvbus", "put"]
+    for option, given in (("--dir", folder), ("--connect", connect), ("--ks", ks if ks != DEFAULT_KEYSPACE else None)):
+        words += [option, str(given)] if given is not None else []
+    words += ["--ctx", reply.ctx.hex() if reply.ctx is not None else ""]
+    words += ["--", key] if key.startswith("-") else [key]
+    return f"{' '.join(map(shell_word, words))} VALUE"
+
+
+def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str) -> None:
+    """Write the value's bytes and nothing else; all that there is to say goes to standard error."""
+    if len(reply.values) > 1:
+        siblings = f"{len(reply.values)} siblings, which -o json shows"
+        complain(f"kvbus: {readable(_bytes(key))} has {siblings}; write one that replaces them: {resolving_put}")
+        raise typer.Exit(EXIT_ERROR)
+    if reply.values:
+        typer.echo(reply.values[0], nl=False)
+    else:
+        _complain_of_absence(link, key)
+    _print_worth(link, reply, False, "answered")
+
+
+def _complain_of_absence(link: Connection, key: str) -> None:
+    complain(f"kvbus: {readable(_bytes(key))} has no value in keyspace {link.keyspace}")
+
+
+def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
+    name = readable(_bytes(key))
+    if not reply.values:
+        _complain_of_absence(link, key)
+    heading, version = ("clock", clock_text(link.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
+    if len(reply.values) == 1:
+        life = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
+        headings, row = zip(("key", name), ("value", readable(reply.values[0])), (heading, version), *life, strict=True)
+        table([*headings], [[*row]], cut=["key", "value"])
+    elif reply.values:
+        rows = [[name, f"{number}", readable(value)] for number, value in enumerate(reply.values, 1)]
+        table(["key", "sibling", "value"], rows, cut=["key", "value"])
+    if len(reply.values) > 1 and reply.ctx is not None:
+        say(
+            f"\n{len(reply.values)} siblings: nobody has said yet which value counts. Write one that replaces them all:"
+        )
+        say(f"  {resolving_put}")
+    _print_worth(link, reply, debug, "answered")
+    if reply.explain is not None:
+        from kvbus.cli.data.explain import draw
+
+        draw(reply.explain)
+
+
+def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
+    """Print what the reply is worth, and with ``--debug`` the version behind it."""
+    if reply.degraded:
+        replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
+        complain(f"degraded: {replicas} {did}, fewer owners of the key than the keyspace aims at")
+    if reply.receipt is not None:
+        receipt = reply.receipt
+        names = ", ".join(cast("Sequence[str]", receipt.get("replicas", ())))
+        if receipt.get("term"):
+            names = f"a majority of {names}"
+            did = f"{did}; term {receipt['term']}, entry {receipt.get('log_index')}"
+        elif hinted := receipt.get("hinted"):
+            did += f", {hinted} of them in place of owners (hinted)"
+        say(
+            f"receipt   {receipt.get('guarantee')}: {names} {did}; "
+            f"coordinator {receipt.get('node')}, epoch {receipt.get('epoch')}, mode {receipt.get('mode')}"
+        )
+    if debug:
+        say(f"ctx       {reply.ctx.hex() if reply.ctx else '(none)'}")
+        dots = ", ".join(
+            f"[{server}, epoch {epoch}, {first if first == last else f'{first} to {last}'}]"
+            for server, epoch, first, last in link.dots(reply.ctx)
+        )
+        say(f"dots      {dots or '(none)'}")
+
+
+def clock_text(clock: Sequence[tuple[str, int]]) -> str:
+    """Write a clock as people read it: ``D([n1, 2], [n2, 1])``."""
+    return f"D({', '.join(f'[{name}, {count}]' for name, count in clock)})"

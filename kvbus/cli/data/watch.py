@@ -1,0 +1,43 @@
+"""``kvbus watch``: what keys hold, and a line for each change."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.connection import connected
+from kvbus.cli.options import ConnectOption, FolderOption, KeyspaceOption, OutputOption
+from kvbus.cli.output import Output, failures_shown, print_json, readable, say, shown
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+
+if TYPE_CHECKING:
+    from kvbus.client.api.watch import Change
+
+PrefixArgument = Annotated[str, typer.Argument(metavar="[PREFIX]", help="What the keys begin with; all if not given.")]
+InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", help="Begin with what there is.")]
+
+
+def watch(
+    prefix: PrefixArgument = "",
+    initial: InitialOption = True,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Show what keys hold, and each change as it comes, until Ctrl-C."""
+    with failures_shown(output), connected(folder, connect, ks, "topology") as link:
+        for change in link.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
+            if change.key is not None:
+                _show(change, output)
+
+
+def _show(change: Change, output: Output) -> None:
+    key = change.key or b""
+    if output is Output.JSON:
+        print_json({"key": shown(key), "values": [*map(shown, change.values)]})
+    elif change.values:
+        say(f"{readable(key)}  {'  |  '.join(map(readable, change.values))}")
+    else:
+        say(f"{readable(key)}  (deleted)")

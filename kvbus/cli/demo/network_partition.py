@@ -1,0 +1,133 @@
+"""The demo's fifth act: the same cut for an AP and a CP keyspace; after the heal all copies become equal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from time import monotonic, perf_counter, sleep
+from typing import cast
+
+from rich.console import Console
+from rich.padding import Padding
+from rich.table import Table
+
+from kvbus.cli.demo.availability import KEYSPACES, Answered, told
+from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.client import Client
+from kvbus.core.faults.partition_spec import parted_ways
+from kvbus.local.launch import readiness
+from kvbus.local.temporary import TemporaryCluster
+
+_SIDES = "n1 | n2,n3"
+_KEY = b"cart-in-a-cut"
+_PATIENCE_SECONDS = 15.0
+_LOOK_SECONDS = 0.02
+
+
+def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
+    """Act five: cut n1 off, ask on both sides in both modes, heal; AP has both writes then, CP the majority's."""
+    console.print(f"[bold]5  Cut the network[/]  {_SIDES}\n")
+    begun = perf_counter()
+    stage.cut(parted_ways(_SIDES, list(stage.nodes)))
+    with ExitStack() as clients:
+        lone, majority = (
+            {mode: clients.enter_context(stage.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
+            for node in ("n1", "n2")
+        )
+        first = _timed(lambda: lone["AP"].put(_KEY, b"beer"))
+        _wait_for_links(stage, "down")
+        noticed = perf_counter() - begun
+        _ask_both_sides(console, lone, majority, answered)
+        begun = perf_counter()
+        stage.heal()
+        _wait_for_links(stage, "up")
+        healed = perf_counter() - begun
+        _wait_for_equal_copies(stage)
+        equal = perf_counter() - begun
+        siblings = lone["AP"].get(_KEY, r=1)
+        check(sorted(siblings.values) == [b"crisps", b"wine"], "each node has both sides' writes")
+        merged = lone["AP"].put(_KEY, b", ".join(sorted(siblings.values)), ctx=siblings.ctx, cl="all")
+        check(not merged.degraded, "the merged value is on all three")
+        check(majority["AP"].get(_KEY).values == [b"crisps, wine"], "one value again, on the other side too")
+        check(lone["CP"].get(_KEY).values == [b"crisps"], "n1 has the majority's history")
+    console.print(f"   Healed: all copies are equal after {equal:.1f} s, without a read.")
+    console.print("   AP: every node has the siblings [cyan]crisps[/] and [cyan]wine[/]; one put makes them one value")
+    console.print("   CP: every node has [cyan]crisps[/]; there never was anything else\n")
+    answered.show(console)
+    return [
+        Measured("first put on the cut-off side, link still up", f"{first:.2f} s"),
+        Measured("cut noticed by both sides after", f"{noticed:.1f} s"),
+        Measured("links back after the heal", f"{healed:.1f} s"),
+        Measured("all copies equal after the heal", f"{equal:.1f} s"),
+    ]
+
+
+def _ask_both_sides(
+    console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: Answered
+) -> None:
+    """Ask the same of both modes on both sides, and show the answers side by side."""
+    table = Table("side", "asks", "AP is told", "in", "CP is told", "in", box=None, padding=(0, 2, 0, 0))
+    for side, situation, clients, value in (
+        ("n1", "cut-off minority", lone, b"wine"),
+        ("n2, n3", "majority", majority, b"crisps"),
+    ):
+        for what in ("put", "get"):
+            cells: list[str] = []
+            for mode, client in clients.items():
+                ask = partial(client.put, _KEY, value) if what == "put" else partial(client.get, _KEY)
+                begun = perf_counter()
+                cells += [_coloured(answered.ask(mode, situation, ask)), _spent(begun)]
+            table.add_row(side, what, *cells)
+        begun, w = perf_counter(), len(clients) if clients is lone else 3
+        text = told(partial(clients["AP"].put, _KEY, b"?", w=w))
+        check(text.startswith("refused"), "a demand that a side cannot meet is refused")
+        table.add_row(side, f"put, w={w}", _coloured(text), _spent(begun))
+    console.print(Padding(table, (0, 0, 1, 3)))
+    expected = {("AP", "cut-off minority"): "answers, degraded", ("CP", "cut-off minority"): "refuses"}
+    for mode in KEYSPACES:
+        for situation in ("cut-off minority", "majority"):
+            found = answered.summary(mode, situation)
+            check(found == expected.get((mode, situation), "answers"), f"the {situation} in {mode}: {found}")
+
+
+def _coloured(text: str) -> str:
+    return f"[{'yellow' if 'degraded' in text or 'refused' in text else 'green'}]{text}[/]"
+
+
+def _spent(begun: float) -> str:
+    return f"{(perf_counter() - begun) * 1000:.1f} ms"
+
+
+def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
+    """Wait until n1 and the others see their links ``up``, or ``down``."""
+    end = monotonic() + _PATIENCE_SECONDS
+    while not all(_sees(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))):
+        if monotonic() > end:
+            raise DemoFailed(f"not so: the links between {_SIDES} are {state} within {_PATIENCE_SECONDS:.0f} s")
+        sleep(_LOOK_SECONDS)
+
+
+def _wait_for_equal_copies(stage: TemporaryCluster) -> None:
+    end = monotonic() + _PATIENCE_SECONDS
+    while True:
+        told: list[object] = []
+        for name in stage.nodes:
+            with stage.client(name) as client:
+                told.append(client.admin("digests")["digests"])
+        if all(each == told[0] for each in told):
+            return
+        if monotonic() > end:
+            raise DemoFailed(f"not so: all copies are equal within {_PATIENCE_SECONDS:.0f} s")
+        sleep(_LOOK_SECONDS)
+
+
+def _sees(stage: TemporaryCluster, node: str, other: str) -> object:
+    members = readiness(stage.nodes[node].http).get("members")
+    return cast("Mapping[str, object]", members).get(other) if isinstance(members, dict) else None
+
+
+def _timed(ask: Callable[[], object]) -> float:
+    begun = perf_counter()
+    ask()
+    return perf_counter() - begun

@@ -1,0 +1,68 @@
+"""The demo's last act: all owners of a key are killed, the other nodes stand in for them and hand over afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from time import monotonic, perf_counter, sleep
+from typing import cast
+
+from rich.console import Console
+
+from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.client import Client
+from kvbus.errors import ClientError
+from kvbus.local.temporary import TemporaryCluster
+
+_KEY = b"cart"
+_PATIENCE_SECONDS = 20.0
+_LOOK_SECONDS = 0.05
+
+
+def act(console: Console) -> list[Measured]:
+    """Act six, on five nodes: write and read without any owner of the key, then see the copies go home."""
+    console.print("[bold]6  Kill all owners of a key[/]  five nodes, three copies")
+    with TemporaryCluster(5) as stage:
+        with stage.client("n1") as client:
+            client.put(_KEY, b"beer")
+            explained = client.get(_KEY, explain=True).explain or {}
+        replicas = cast("Sequence[Mapping[str, str]]", explained["replicas"])
+        owners = [replica["node"] for replica in replicas]
+        others = [name for name in stage.nodes if name not in owners]
+        for owner in owners:
+            stage.nodes[owner].kill()
+        with stage.client(others[0]) as first, stage.client(others[1]) as second:
+            refused = _refusal(first)
+            put = first.put(_KEY, b"wine", receipt=True)
+            hinted = cast("int", (put.receipt or {})["hinted"])
+            check(put.degraded and hinted == len(others), "the two others take a copy each")
+            check(second.get(_KEY).values == [b"wine"], "the copy is read through the other one")
+            console.print(f"   {', '.join(owners)} had the key and are dead; {' and '.join(others)} never had it")
+            console.print(f"   get: [yellow]{refused}[/], as nobody there knows whether the key exists")
+            console.print(f"   put: [green]ok[/], degraded, hinted={hinted}; get: [green]wine[/]")
+            begun = perf_counter()
+            for owner in owners:
+                stage.launch(owner)
+            _wait_until_handed_over([first, second])
+            handed_over = perf_counter() - begun
+            for owner in owners:
+                with stage.client(owner) as client:
+                    check(sorted(client.get(_KEY).values) == [b"beer", b"wine"], f"{owner} has both writes")
+    console.print(f"   {handed_over:.1f} s after the owners' restart they have [cyan]beer[/] and [cyan]wine[/],")
+    console.print("   and the other two have given up their copies\n")
+    return [Measured("owners restarted and given their copies after", f"{handed_over:.1f} s")]
+
+
+def _refusal(client: Client) -> str:
+    try:
+        client.get(_KEY)
+    except ClientError as error:
+        return error.code
+    raise DemoFailed("not so: a read is refused where no copy is")
+
+
+def _wait_until_handed_over(clients: Sequence[Client]) -> None:
+    end = monotonic() + _PATIENCE_SECONDS
+    while any(cast("int", client.stats()["ap_fallback_partitions"]) for client in clients):
+        if monotonic() > end:
+            raise DemoFailed(f"not so: copies are handed over within {_PATIENCE_SECONDS:.0f} s")
+        sleep(_LOOK_SECONDS)

@@ -1,0 +1,1 @@
+"""Commands that report the health of a cluster."""

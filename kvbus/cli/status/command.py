@@ -1,0 +1,192 @@
+"""``kvbus status``: the nodes as most of them see the cluster, and what each says of itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from typing import TYPE_CHECKING, cast
+
+from kvbus.cli.connection import NodeView, Progress, connected
+from kvbus.cli.faults.fault_requests import described
+from kvbus.cli.options import (
+    DEFAULT_DEADLINE_MS,
+    ConnectOption,
+    DeadlineOption,
+    FolderOption,
+    OutputOption,
+)
+from kvbus.cli.output import Output, failures_shown, print_json, table, tell
+from kvbus.cli.status.findings import findings, names, replica_set
+from kvbus.cli.status.guarantees import if_fewer_answer, seen_by_reads, waits_for
+from kvbus.cli.status.survey import Account, Survey, survey, wrong_clocks
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+_ALIKE = ("dc", "rack", "weight", "epoch")
+"""Columns that are left out while all nodes have the same there."""
+_PROMISES = ("a read sees", "if fewer answer")
+_AWAITED = "ap_collection_waits_for_"
+_COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer": "bold red"}
+
+
+def status(
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Show the nodes, their state and how many records each holds, and what the keyspaces promise.
+
+    Records of deleted keys count until all nodes forget them, overwritten and moved ones until a compaction;
+    kvbus scan lists keys.
+    """
+    with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        found = survey(link, deadline_ms)
+    if output is Output.JSON:
+        print_json(_report(found))
+        return
+    _draw_nodes(found)
+    if notes := [*_troubles(found), *_notes(found)]:
+        tell("")
+        for text, colour in notes:
+            tell(text, colour)
+    _draw_keyspaces(found)
+
+
+def _draw_nodes(found: Survey) -> None:
+    states = [_state(node, found.accounts[node.name]) for node in found.members]
+    up = states.count("up")
+    tell(
+        f"cluster {found.hello['cluster']}: {up} of {len(states)} nodes up\n",
+        "bold green" if up == len(states) else "bold red",
+    )
+    headings = ["node", "state", "records", "Raft groups led", "dc", "rack", "weight", "epoch", "client"]
+    rows = [_row(node, state, found.accounts[node.name]) for node, state in zip(found.members, states, strict=True)]
+    told = [i for i, heading in enumerate(headings) if _is_telling(heading, {str(row[i]) for row in rows} - {""})]
+    table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=["client"])
+
+
+def _state(node: NodeView, account: Account) -> str:
+    return "no answer" if node.status == "up" and not account.stats else node.status
+
+
+def _row(node: NodeView, state: str, account: Account) -> list[str | Text]:
+    from rich.text import Text
+
+    records, leads, epoch = (
+        str(account.stats.get(stat, "")) for stat in ("engine_keys", "cp_leaders", "topology_epoch")
+    )
+    return [
+        f"{node.name} (witness)" if node.is_witness else node.name,
+        Text(state, _COLOURS.get(state, "")),
+        "" if node.is_witness else records,
+        leads,
+        node.dc,
+        node.rack,
+        f"{node.weight:g}",
+        epoch,
+        node.client.removeprefix("tcp://"),
+    ]
+
+
+def _is_telling(heading: str, cells: Set[str]) -> bool:
+    return len(cells) > 1 if heading in _ALIKE else bool(cells)
+
+
+def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
+    """Give what is wrong, with its colour."""
+    for each in findings(found):
+        yield each.message, "bold red" if each.about in ("member", "keyspace") else "yellow"
+
+
+def _notes(found: Survey) -> Iterator[tuple[str, str]]:
+    """Give what is under way, and what was done on purpose."""
+    progress = Progress.of(found.topology)
+    stats = [account.stats for account in found.accounts.values()]
+    if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
+        yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
+        yield "records that a node gives away count there, up to twice, until a compaction", ""
+    for name, seconds in wrong_clocks(found.accounts).items():
+        way = "ahead of" if seconds > 0 else "behind"
+        yield (
+            f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
+            "values expire at a wrong time",
+            "yellow",
+        )
+    if any(node.is_witness for node in found.members):
+        yield "a witness votes in CP keyspaces and holds no data", ""
+    if awaited := dict.fromkeys(name for account in found.accounts.values() for name in _awaited(account)):
+        yield f"deleted keys are kept until {names(list(awaited))} can say that no older copy is left there", ""
+    if faults := _faults(found):
+        yield "broken on purpose, until kvbus heal:", ""
+    for line in faults:
+        yield f"  {line}", ""
+
+
+def _draw_keyspaces(found: Survey) -> None:
+    nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
+    replicas = replica_set(cast("Sequence[Sequence[int]]", found.topology["owners"])[0], nodes)
+    keyspaces = cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"])
+    rows = [
+        [
+            name,
+            str(keyspace["mode"]).upper(),
+            waits_for(keyspace, "r"),
+            waits_for(keyspace, "w"),
+            seen_by_reads(keyspace, replicas),
+            if_fewer_answer(keyspace),
+        ]
+        for name, keyspace in keyspaces.items()
+    ]
+    tell("")
+    table(["keyspace", "mode", "r", "w", *_PROMISES], rows, wrapped=_PROMISES)
+    if newest := [name for name, keyspace in keyspaces.items() if keyspace.get("conflicts") == "newest"]:
+        tell(f"\nof concurrent writes to {names(newest)} the newest stays")
+
+
+def _awaited(account: Account) -> list[str]:
+    return [key.removeprefix(_AWAITED) for key in account.stats if key.startswith(_AWAITED)]
+
+
+def _faults(found: Survey) -> list[str]:
+    return described([rule for account in found.accounts.values() for rule in account.rules])
+
+
+def _report(found: Survey) -> dict[str, object]:
+    return {
+        "cluster": found.hello["cluster"],
+        "asked": found.asked,
+        "epoch": found.topology["epoch"],
+        **Progress.of(found.topology)._asdict(),
+        "keyspaces": found.hello["keyspaces"],
+        "nodes": [_node_map(node, found.accounts[node.name]) for node in found.members],
+        "faults": _faults(found),
+    }
+
+
+def _node_map(node: NodeView, account: Account) -> dict[str, object]:
+    stats = account.stats
+    return {
+        "name": node.name,
+        "client": node.client,
+        "dc": node.dc,
+        "rack": node.rack,
+        "weight": node.weight,
+        "status": node.status,
+        "leaving": node.is_leaving,
+        "witness": node.is_witness,
+        "witnesses": list(node.witnesses),
+        "reachable": bool(stats),
+        "keys": stats.get("engine_keys"),
+        "epoch": stats.get("topology_epoch"),
+        "version": account.hello.get("version"),
+        "read_only": stats.get("engine_read_only") == 1 if stats else None,
+        "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
+        "filling": stats.get("ap_filling") == 1 if stats else None,
+        "collection_waits_for": _awaited(account),
+        "leads": stats.get("cp_leaders"),
+        "partitions_without_leader": stats.get("cp_groups_without_leader"),
+        "learner": bool(stats.get("cp_learners")) if stats else None,
+        "sees": {other.name: other.link for other in account.members},
+    }

@@ -1,0 +1,144 @@
+"""What is wrong with a cluster: members that are away, keys that are refused, copies that are missing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple, cast
+
+from kvbus.cli.connection import NodeView, moving_replicas
+from kvbus.cli.status.survey import Account, Survey, lost_links
+from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
+from kvbus.core.types import NodeIndex
+
+_MOST_NAMES = 5
+_SAID_OF_NODES = {
+    "engine_read_only": "takes no writes; its log says whether the disk is full",
+    "engine_damaged_tables": "has damaged tables, in whose place other replicas answer; see kvbus verify",
+    "ap_filling": "had its data directory emptied or restored; all other owners of its keys fill it",
+    "cp_learners": "has new, restored or damaged data: in CP keyspaces it counts once a majority of other nodes has "
+    "filled it, or all members are up",
+    "ap_fallback_partitions": "still holds copies of partitions that have moved, or whose owners were away",
+}
+"""By a stat of a node, what is to be said of it where that is not 0."""
+
+
+class Finding(NamedTuple):
+    """Something that is wrong: ``about`` a ``member``, a ``link``, a ``keyspace`` or ``copies``, and whose that is."""
+
+    about: str
+    name: str
+    message: str
+
+
+def findings(found: Survey) -> list[Finding]:
+    """Return all that is wrong, the worst first."""
+    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_copies(found)]
+
+
+def names(all_names: Sequence[str]) -> str:
+    """Return names as one says them: ``n1, n2 and n3``; of many only the first ones."""
+    shown = list(all_names[:_MOST_NAMES])
+    if len(all_names) > _MOST_NAMES:
+        shown.append(f"{len(all_names) - _MOST_NAMES} more")
+    return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
+
+
+def absence(node: NodeView, answers: bool) -> str:
+    """Say how a member is away; empty where it is not."""
+    if node.status == "up":
+        return "" if answers else f"{node.name} does not answer"
+    how = "answers here, but" if answers else "does not answer, and"
+    return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot hear it"
+
+
+def _absences(found: Survey) -> Iterator[Finding]:
+    for node in found.members:
+        account = found.accounts[node.name]
+        if said := absence(node, bool(account.stats)):
+            yield Finding("member", node.name, f"{said} ({account.error})" if account.error else said)
+
+
+def _lost_links(found: Survey) -> Iterator[Finding]:
+    """Tell of links between members that are up: of others there is more to say."""
+    up = [node.name for node in found.members if node.status == "up" and found.accounts[node.name].stats]
+    for name, others in lost_links({name: found.accounts[name].members for name in up}).items():
+        yield Finding("link", name, f"{name} has no link to {names(others)}")
+
+
+def _refusals(found: Survey) -> Iterator[Finding]:
+    accounts = [account for account in found.accounts.values() if account.stats]
+    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
+    for name, keyspace in cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"]).items():
+        if keyspace["mode"] == "cp":
+            led = {partition for account in accounts for partition in _led(account)}
+            refused = {"reads and writes": len(owners) - len(led)}
+            why = "no majority of their copies has a leader"
+            if any(node.is_witness and found.accounts[node.name].stats.get("cp_leaders") for node in found.members):
+                why += " that has their newest writes; start the members that are down, or, where these were given up, "
+                why += "the witness with an empty data directory"
+        else:
+            refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
+            why = "too few of their copies can be reached"
+        for what, count in refused.items():
+            if count:
+                which = "all" if count == len(owners) else "some"
+                yield Finding("keyspace", name, f"keyspace {name} refuses {what} of {which} keys: {why}")
+
+
+def _led(account: Account) -> list[int]:
+    """Return the partitions whose leader a node knows; a witness that leads serves nobody."""
+    leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
+    nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
+    return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
+
+
+def _refused(
+    keyspace: Mapping[str, object], what: str, owners: Sequence[Sequence[int]], accounts: Sequence[Account]
+) -> int:
+    """Count the partitions of an AP keyspace for which no node has links to enough owners."""
+    if keyspace.get("availability") != "quorum" and what == "writes":
+        # Where no owner can be reached, others take them.
+        return 0
+    target = cast("int | str", keyspace["r" if what == "reads" else "w"])
+    if keyspace.get("availability") != "quorum":
+        target = 1
+    rows = Counter(tuple(sorted(row)) for row in owners)
+    return sum(count for row, count in rows.items() if not any(_is_met(target, row, account) for account in accounts))
+
+
+def _is_met(target: int | str, row: Sequence[int], account: Account) -> bool:
+    nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
+    linked = mask_of([NodeIndex(number) for number, node in enumerate(nodes) if node["status"] == "up"])
+    (dc,) = (str(node["dc"]) for node in nodes if node["name"] == account.hello["node"] and node["status"] != "gone")
+    return Requirement(target_clauses(target, replica_set(row, nodes), dc), demanded=True).met_by(linked)
+
+
+def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> ReplicaSet:
+    """Return the replicas of a partition, which ``row`` has as positions in a topology's ``nodes``."""
+    owners = tuple(NodeIndex(owner) for owner in row)
+    by_dc: dict[str, int] = {}
+    for owner in row:
+        dc = str(nodes[owner]["dc"])
+        by_dc[dc] = by_dc.get(dc, 0) | 1 << owner
+    return ReplicaSet(owners, mask_of(owners), by_dc)
+
+
+def _missing_copies(found: Survey) -> Iterator[Finding]:
+    for node in found.members:
+        hints = f"ap_pending_hints_for_{node.name}"
+        keepers = {name: count for name, told in found.accounts.items() if (count := told.stats.get(hints, 0))}
+        if keepers:
+            count = sum(keepers.values())
+            keys = "a key" if count == 1 else f"up to {count:,} keys"
+            yield Finding("copies", node.name, f"{node.name} lacks {keys}, which {names(list(keepers))} will send it")
+        for stat, said in _SAID_OF_NODES.items():
+            if found.accounts[node.name].stats.get(stat):
+                about = "member" if stat == "engine_read_only" else "copies"
+                yield Finding(about, node.name, f"{node.name} {said}")
+    nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
+    moves = moving_replicas(found.topology)
+    made_anew = Counter(taker for _, giver, taker in moves if giver is None or nodes[giver]["status"] == "gone")
+    for taker, count in made_anew.items():
+        name = str(nodes[taker]["name"])
+        yield Finding("copies", name, f"{name} is still to get {count} new copies of partitions")

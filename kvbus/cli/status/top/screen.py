@@ -1,0 +1,123 @@
+"""One picture of a cluster: in words what is wrong and what is being repaired, and a row for each node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from rich import box
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from kvbus.autoscale.view import disk_share
+from kvbus.cli.connection import NOTHING_MOVES, NodeView, Progress
+from kvbus.cli.status.findings import absence, names
+from kvbus.cli.status.survey import lost_links
+from kvbus.cli.status.top.rates import WINDOW_SECONDS, Figures
+
+_SENT = "ap_repaired_keys_total"
+_BAD, _BUSY, _GOOD = "bold red", "yellow", "green"
+_FULL = 0.7
+
+
+def frame(
+    cluster: str,
+    nodes: Sequence[NodeView],
+    figures: Mapping[str, Figures],
+    views: Mapping[str, Sequence[NodeView]] | None = None,
+    progress: Progress = NOTHING_MOVES,
+) -> RenderableType:
+    """Draw the ``nodes`` as most of them see them, with each one's own ``figures`` and view of the others.
+
+    ``progress`` is that of the data that move to other nodes.
+    """
+    states = {node.name: _state(node, figures[node.name]) for node in nodes}
+    up = sum(node.status == "up" and bool(figures[node.name].stats) for node in nodes)
+    head = Text.assemble(
+        ("kvbus top", "bold"),
+        f"   cluster {cluster}   ",
+        (f"{up} of {len(nodes)} nodes up", _GOOD if up == len(nodes) else _BAD),
+    )
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
+    for heading in ("node", "state", "ops/s", "p50 ms", "p99 ms", "busy", "records", "hints", "repairs/s"):
+        table.add_column(heading, justify="left" if heading in ("node", "state") else "right", no_wrap=True)
+    for node in nodes:
+        told = figures[node.name]
+        state, style = states[node.name]
+        table.add_row(
+            Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(told, node.is_witness)
+        )
+    # What matters most stands where a low terminal does not cut it off.
+    notes = [*_cut_links(nodes, views or {}), *_notes(nodes, figures)]
+    if said := progress.text(
+        [node.name for node in nodes if node.is_leaving], [each.stats for each in figures.values()]
+    ):
+        notes.append(Text(f"{said}.", _BUSY))
+    return Group(head, "", *notes, *([""] if notes else []), table)
+
+
+def _state(node: NodeView, told: Figures) -> tuple[str, str]:
+    if node.status == "down":
+        return node.status, _BAD
+    if not told.stats:
+        return "no answer", _BAD
+    if node.status == "suspect":
+        return node.status, _BUSY
+    return ("filling", _BUSY) if told.stats.get("ap_filling") else (node.status, _GOOD)
+
+
+def _cells(told: Figures, is_witness: bool) -> list[str]:
+    stats = told.stats
+    return [
+        _number(told.per_second("answered_total")),
+        _milliseconds(told.latency_ms(0.5)),
+        _milliseconds(told.latency_ms(0.99)),
+        _share(told.per_second("loop_busy_ms_total")),
+        "witness" if is_witness else _number(stats.get("engine_keys")),
+        _number(stats.get("ap_pending_hints")),
+        _number(told.per_second(_SENT)),
+    ]
+
+
+def _cut_links(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> list[RenderableType]:
+    """Name links that are down between nodes that are up: of others there is more to say."""
+    lost = lost_links({node.name: views[node.name] for node in nodes if node.status == "up" and node.name in views})
+    return [Text(f"{name} has no link to {names(others)}.", _BUSY) for name, others in lost.items()]
+
+
+def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[RenderableType]:
+    """Say which nodes are away, what waits for them, and who is being repaired."""
+    notes: list[RenderableType] = []
+    repaired: list[str] = []
+    for node in nodes:
+        mine, hints = figures[node.name], f"ap_pending_hints_for_{node.name}"
+        if said := absence(node, bool(mine.stats)):
+            notes.append(Text(f"{said}.", _BAD))
+        if (disk := disk_share(mine.stats)) >= _FULL:
+            notes.append(Text(f"{node.name} uses {disk:.0%} of the disk that it can have.", _BUSY))
+        keepers = {name: count for name, told in figures.items() if (count := told.stats.get(hints, 0))}
+        if keepers:
+            waiting = f"Up to {sum(keepers.values()):,} keys wait for {node.name}"
+            notes.append(Text(f"{waiting}; {names(list(keepers))} will send them when it is back.", _BUSY))
+        if mine.stats.get("ap_filling"):
+            notes.append(Text(f"{node.name} has a new data directory, which the other owners of its keys fill.", _BUSY))
+        if mine.had("ap_filling") or (mine.stats and any(told.had(hints) for told in figures.values())):
+            repaired.append(node.name)
+    sent = {name: count for name, told in figures.items() if [name] != repaired and (count := told.grown(_SENT))}
+    if sent:
+        whom = f"Repairing {names(repaired)}" if repaired else "Repairing"
+        records = f"{sum(sent.values()):,} missing records in the last {WINDOW_SECONDS:.0f} s"
+        notes.append(Text(f"{whom}: {names(list(sent))} sent {records}.", _BUSY))
+    return notes
+
+
+def _number(value: float | None) -> str:
+    return "–" if value is None else f"{value:,.0f}"
+
+
+def _share(ms_a_second: float | None) -> str:
+    return "–" if ms_a_second is None else f"{ms_a_second / 1e3:.0%}"
+
+
+def _milliseconds(value: float | None) -> str:
+    return "–" if value is None else f"{value:,.1f}" if value < 100 else f"{value:,.0f}"

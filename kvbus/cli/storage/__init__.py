@@ -1,0 +1,1 @@
+"""Commands that maintain, inspect and verify the storage of a node."""

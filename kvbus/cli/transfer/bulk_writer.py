@@ -1,0 +1,214 @@
+"""The writing of a file's records into a cluster: in the file's order, and again where the outcome is unknown."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from time import sleep
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from kvbus.cli.output import readable
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ClientError, ConfigError, RequestTimeout, UnknownKeyspace
+from kvbus.system.shell_quoting import shell_word
+
+if TYPE_CHECKING:
+    from kvbus.cli.transfer.csv_tables import Entry
+    from kvbus.cli.transfer.records import Record
+    from kvbus.client import PutReply
+    from kvbus.client.api.options import WriteOptions
+    from kvbus.client.pipeline import Pipeline, Ticket
+
+_PAUSES_SECONDS = (0.2, 1.0, 2.0)
+"""Between the attempts to store a record whose outcome is unknown, as after a node's death."""
+
+
+@dataclass(slots=True)
+class Tally:
+    """What became of the records so far; ``problems`` holds what to tell, in the order of the file.
+
+    All records that could be read before line ``stored_before`` are stored; ``stopped`` says why the rest was not read.
+    """
+
+    loaded: int = 0
+    stored_before: int = 1
+    stopped: str = ""
+    degraded: int = 0
+    bad_lines: list[int] = field(default_factory=list[int])
+    failed: list[ClientError] = field(default_factory=list[ClientError])
+    problems: list[str] = field(default_factory=list[str])
+    keyspaces: set[str] = field(default_factory=set[str])
+
+
+class _Put(NamedTuple):
+    """One write of the record at ``place``."""
+
+    place: int
+    key: bytes
+    value: bytes
+    ttl_ms: int | None
+    ctx: bytes | None
+    keyspace: str | None
+
+
+class Store:
+    """Writes records and notes in ``tally`` what becomes of them.
+
+    ``keyspaces`` are the cluster's, with whether each keeps siblings. ``only`` is the one to write to; if it is None,
+    that is up to the records.
+    """
+
+    def __init__(
+        self,
+        begin: Callable[[], Pipeline],
+        keyspaces: Mapping[str, bool],
+        only: str | None,
+        options: WriteOptions,
+        tally: Tally,
+        wait: Callable[[float], None] = sleep,
+    ) -> None:
+        self._begin = begin
+        self._keyspaces = keyspaces
+        self._only = only
+        self._options = options
+        self._tally = tally
+        self._wait = wait
+
+    def take(self, chunk: Sequence[Entry]) -> None:
+        """Write the records of a chunk; where no node answers to any of them, the load is stopped.
+
+        Raises:
+            UnknownKeyspace: one belongs to a keyspace that is not there; nothing of the chunk is written.
+            ConfigError: one belongs to another keyspace than the only one.
+        """
+        if not self._tally.failed:
+            self._tally.stored_before = chunk[0][0]
+        problems: dict[int, str] = {}
+        records: list[tuple[int, Record]] = []
+        for place, (line, entry) in enumerate(chunk):
+            if isinstance(entry, ValueError):
+                problem = str(entry)
+            elif not self._keeps_siblings(entry.keyspace, line) and len(entry.versions) > 1:
+                problem = (
+                    f"{readable(entry.key)} has {len(entry.versions)} siblings, and this keyspace keeps no siblings; "
+                    'leave the one that counts, as its "value"'
+                )
+            else:
+                records.append((place, entry))
+                continue
+            self._tally.bad_lines.append(line)
+            problems[place] = problem
+        failed = self._put(records)
+        if failed and not self._tally.failed:
+            self._tally.stored_before = chunk[min(failed)][0]
+        self._tally.failed += failed.values()
+        self._tally.loaded += len(records) - len(failed)
+        if not self._tally.failed:
+            # Not the line after it: the next record may begin in the same one.
+            self._tally.stored_before = chunk[-1][0]
+        if records and len(failed) == len(records) and all(map(_is_unanswered, failed.values())):
+            self._tally.stopped = f"no node answers ({_cause(failed[min(failed)])})"
+        else:
+            for place, error in failed.items():
+                problems[place] = f"{readable(cast('Record', chunk[place][1]).key)}: {_told(error)}"
+        self._tally.problems += [f"line {chunk[place][0]}: {problems[place]}" for place in sorted(problems)]
+
+    def _keeps_siblings(self, named: str | None, line: int) -> bool:
+        keyspace = named or self._only or DEFAULT_KEYSPACE
+        if self._only not in (None, keyspace):
+            raise ConfigError(
+                f"line {line} is for keyspace {keyspace!r}, and --ks names {self._only!r}; leave --ks out, and all go "
+                "where the file says"
+            )
+        if keyspace not in self._keyspaces:
+            raise UnknownKeyspace(
+                f"line {line} is for keyspace {keyspace!r}, and there are: {', '.join(sorted(self._keyspaces))}; "
+                f"add it (kvbus keyspace add {shell_word(keyspace)}), and load the file again"
+            )
+        self._tally.keyspaces.add(keyspace)
+        return self._keyspaces[keyspace]
+
+    def _put(self, records: Sequence[tuple[int, Record]]) -> dict[int, ClientError]:
+        """Write all; return the errors by the records' places.
+
+        One write of a key waits for the other: the first takes the place of what is there, siblings come beside it.
+        """
+        turns: list[list[_Put]] = [[]]
+        turn_of: dict[tuple[str | None, bytes], int] = {}
+        for place, (key, versions, keyspace) in records:
+            for number, (value, ttl_ms) in enumerate(versions):
+                turn = turn_of[keyspace, key] = turn_of.get((keyspace, key), -1) + 1
+                if turn == len(turns):
+                    turns.append([])
+                turns[turn].append(_Put(place, key, value, ttl_ms, b"" if number else None, keyspace))
+        failed: dict[int, ClientError] = {}
+        is_cut_off = False
+        for puts in turns:
+            left = [put for put in puts if put.place not in failed]
+            if is_cut_off:
+                # Each further turn would wait for its whole deadline.
+                failed |= dict.fromkeys([put.place for put in left], next(reversed(failed.values())))
+                continue
+            errors = self._put_surely(left)
+            failed |= errors
+            is_cut_off = _found_no_node(left, errors)
+        return failed
+
+    def _put_surely(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
+        """Write each key once, and again where the outcome is unknown; return the errors by the records' places.
+
+        A sibling is not written again: it could come beside itself.
+        """
+        failed = self._put_once(puts)
+        for seconds in _PAUSES_SECONDS:
+            unknown = [
+                put for put in puts if put.place in failed and not failed[put.place].definite and put.ctx is None
+            ]
+            if not unknown:
+                break
+            self._wait(seconds)
+            errors = self._put_once(unknown)
+            # The first error stays: what it left open is not settled by a later refusal.
+            for put in unknown:
+                if put.place not in errors:
+                    del failed[put.place]
+            if _found_no_node(unknown, errors):
+                break
+        return failed
+
+    def _put_once(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
+        tickets: list[tuple[int, Ticket[PutReply]]] = []
+        with self._begin() as batch:
+            for place, key, value, ttl_ms, ctx, keyspace in puts:
+                options = self._options.copy()
+                if keyspace is not None:
+                    options["keyspace"] = keyspace
+                if ttl_ms is not None:
+                    options["ttl_ms"] = ttl_ms
+                tickets.append((place, batch.put(key, value, ctx=ctx, **options)))
+        failed: dict[int, ClientError] = {}
+        for place, ticket in tickets:
+            try:
+                self._tally.degraded += ticket.result().degraded
+            except ClientError as error:
+                failed[place] = error
+        return failed
+
+
+def _found_no_node(puts: Sequence[_Put], errors: Mapping[int, ClientError]) -> bool:
+    return 0 < len(puts) == len(errors) and all(error.code == "unreachable" for error in errors.values())
+
+
+def _is_unanswered(error: ClientError) -> bool:
+    return isinstance(error, RequestTimeout) or error.code == "unreachable"
+
+
+def _told(error: ClientError) -> str:
+    if error.definite:
+        return f"{error} ({error.code})"
+    return f"{_cause(error)}; it may be stored or not ({error.code}); load the file again"
+
+
+def _cause(error: ClientError) -> str:
+    """Return the message without the advice that is for single operations."""
+    return error.message.partition(";")[0]

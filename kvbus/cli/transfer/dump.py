@@ -1,0 +1,162 @@
+"""``kvbus dump``: a keyspace's records to a file that ``kvbus load`` reads."""
+
+from __future__ import annotations
+
+import os
+import sys
+from codecs import BOM_UTF8
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from pathlib import Path
+from time import monotonic
+from typing import IO, TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from kvbus.cli.connection import Connection, connected
+from kvbus.cli.options import (
+    ConnectOption,
+    DeadlineOption,
+    FolderOption,
+    LevelOption,
+)
+from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, complain, failures_shown, no_key_begins
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+
+if TYPE_CHECKING:
+    from kvbus.client import ScanEntry
+
+_PAGE_KEYS = 1000
+_DEADLINE_MS = 30_000
+_GZIP_LEVEL = 6
+
+
+def dump(
+    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin so.")] = "",
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: Annotated[
+        str | None, typer.Option("--ks", metavar="KEYSPACE", help="The keyspace.", show_default=DEFAULT_KEYSPACE)
+    ] = None,
+    all_keyspaces: Annotated[
+        bool, typer.Option("--all-keyspaces", help="All in one dump; kvbus load puts each record into its own.")
+    ] = False,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output",
+            metavar="FILE",
+            help="Write to this file, whole or not at all: .csv is a table, .gz compressed.",
+        ),
+    ] = None,
+    cl: LevelOption = None,
+    deadline_ms: DeadlineOption = _DEADLINE_MS,
+) -> None:
+    """Write all keys of a keyspace with their values for kvbus load, as JSON lines or CSV; the cluster goes on.
+
+    Siblings and what is left of each value's life are kept. A majority of each key's owners must answer, unless --cl
+    says otherwise. What is written meanwhile may or may not be in it.
+    """
+    if all_keyspaces and ks is not None:
+        raise typer.BadParameter("--ks names one keyspace, and --all-keyspaces takes all; leave one of them out")
+    with failures_shown(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
+        begun, count, is_degraded = monotonic(), 0, False
+        if not all_keyspaces:
+            link.mode()
+        keyspaces = sorted(link.keyspaces) if all_keyspaces else [link.keyspace]
+        head, lines = _form(output, all_keyspaces)
+        wanted = prefix.encode(errors="surrogateescape")
+        with written(output) as target, _progress(link) as reached:
+            target.write(head)
+            for keyspace in keyspaces:
+                level = cl or ("quorum" if link.keyspaces[keyspace]["mode"] == "ap" else None)
+                entries = link.client.scan(
+                    wanted, with_values=True, with_ttl=True, cl=level, deadline_ms=deadline_ms, keyspace=keyspace
+                )
+                while page := list(islice(entries, _PAGE_KEYS)):
+                    target.write(lines(keyspace, page))
+                    count += len(page)
+                    reached(keyspace, page[-1].key)
+                is_degraded |= entries.degraded
+            names = ", ".join(keyspaces)
+            if wanted and not count and not is_degraded:
+                complain(no_key_begins(wanted, names, "a file is named with --output, a keyspace with --ks"))
+                raise typer.Exit(EXIT_NOT_FOUND)
+        complain(f"{count:,} keys of {names} written in {monotonic() - begun:.1f} s")
+    if is_degraded:
+        complain("degraded: too few replicas answered for this to be surely complete")
+        raise typer.Exit(EXIT_ERROR)
+
+
+def _form(path: Path | None, names_keyspaces: bool) -> tuple[bytes, Callable[[str, Iterable[ScanEntry]], bytes]]:
+    """Return what a dump of this name begins with, and what writes a keyspace's entries: CSV or JSON lines."""
+    from kvbus.cli.transfer.csv_tables import table_rows
+    from kvbus.cli.transfer.records import FIELDS, KEYSPACE, Record, Version, record_line
+
+    def records(keyspace: str, entries: Iterable[ScanEntry]) -> Iterator[Record]:
+        place = keyspace if names_keyspaces else None
+        return (Record(entry.key, tuple(map(Version, entry.values, entry.ttls_ms)), place) for entry in entries)
+
+    if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
+        return b"", lambda keyspace, entries: b"".join(map(record_line, records(keyspace, entries)))
+    columns = (KEYSPACE, *FIELDS) if names_keyspaces else FIELDS
+    # Without the mark a spreadsheet takes the text for Windows-1252.
+    head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
+    return head, lambda keyspace, entries: table_rows(columns, records(keyspace, entries)).encode()
+
+
+@contextmanager
+def written(path: Path | None) -> Generator[IO[bytes]]:
+    """Open the output; a regular file takes its name only once it is whole and on the disk.
+
+    ``-`` is standard output, and a file whose name ends with .gz is compressed.
+    """
+    if path is None or str(path) == "-":
+        yield sys.stdout.buffer
+        sys.stdout.buffer.flush()
+        return
+    if path.exists() and not path.is_file():
+        with path.open("wb") as device:
+            yield device
+        return
+    is_compressed = path.suffix == ".gz"
+    path = path.resolve()
+    part = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with part.open("wb") as file:
+            if is_compressed:
+                from gzip import GzipFile
+
+                with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
+                    yield cast("IO[bytes]", packed)
+            else:
+                yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(part, path)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error
+    finally:
+        part.unlink(missing_ok=True)
+
+
+@contextmanager
+def _progress(link: Connection) -> Generator[Callable[[str, bytes], None]]:
+    """Draw how many partitions are done where somebody watches standard error; yields ``reached(keyspace, key)``."""
+    if not sys.stderr.isatty():
+        yield lambda keyspace, key: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
+    from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
+
+    partitions = cast("int", link.topology["partitions"])
+    shift = partition_shift(partitions)
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("dumping", total=partitions)
+        yield lambda keyspace, key: bar.update(
+            task, description=f"dumping {keyspace}", completed=partition_of(key_hash(keyspace, key), shift)
+        )

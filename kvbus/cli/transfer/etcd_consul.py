@@ -1,0 +1,77 @@
+"""What etcd and Consul export as JSON, recognised by the names in it; values are in Base64, and so are etcd's keys.
+
+Sources: etcd, api/etcdserverpb/rpc.proto (RangeResponse) and api/mvccpb/kv.proto, which ``etcdctl get -w json`` prints;
+Consul, command/kv/impexp/kvimpexp.go (``consul kv export``) and api/kv.go (its HTTP API).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import cast
+
+from kvbus.cli.output import readable
+from kvbus.cli.transfer.records import BadRecord, Record, Version, bytes_of, key_of
+
+_ETCD_REPLY = frozenset({"header", "kvs", "more", "count"})
+_ETCD_ENTRY = frozenset({"key", "value", "createrevision", "modrevision", "version", "lease"})
+_CONSUL_ENTRY = frozenset(
+    {"key", "value", "flags", "namespace", "partition", "lockindex", "session", "createindex", "modifyindex"}
+)
+
+_Fields = dict[str, object]
+Note = Callable[[str], None]
+
+
+def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
+    """Return the records in an object of etcd or Consul; None where it is none of theirs.
+
+    ``note`` is told what they had and a record cannot have.
+    """
+    fields = _by_plain_names(found)
+    if "header" in fields and fields.keys() <= _ETCD_REPLY and "revision" in _by_plain_names(fields["header"]):
+        return _etcd_reply(fields, note)
+    if "modrevision" in fields and fields.keys() <= _ETCD_ENTRY:
+        return iter([_etcd_entry(fields, note)])
+    if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY:
+        note("the file is read as an export of Consul, whose values are in Base64")
+        return iter([_consul_entry(fields)])
+    return None
+
+
+def _by_plain_names(found: object) -> _Fields:
+    """Return an object's fields as if ``ModRevision`` and ``mod_revision`` were written alike, as different APIs do."""
+    if not isinstance(found, dict):
+        return {}
+    return {name.replace("_", "").lower(): value for name, value in cast("_Fields", found).items()}
+
+
+def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:
+    entries = [_by_plain_names(entry) for entry in cast("list[object]", reply.get("kvs") or [])]
+    if entries and not any("value" in entry for entry in entries):
+        yield BadRecord("no key here has a value, as with etcdctl get --keys-only; export without that")
+        return
+    for entry in entries:
+        yield _etcd_entry(entry, note)
+    if reply.get("more") is True:
+        yield BadRecord(f"etcd had {reply.get('count')} keys, and {len(entries)} are here; export without --limit")
+
+
+def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
+    """Read a key and its value; etcd leaves out what is empty or zero."""
+    try:
+        key = bytes_of(entry.get("key"), "the key")
+        value = bytes_of(entry.get("value", ""), f"the value of {readable(key)}")
+    except BadRecord as error:
+        return error
+    if entry.get("lease", "0") != "0":
+        note("the file does not say how long etcd's leases last: without --ttl-ms their keys are stored for good")
+    return Record(key, (Version(value, None),))
+
+
+def _consul_entry(entry: _Fields) -> Record | BadRecord:
+    """Read a key, which is text, and its value."""
+    try:
+        key = key_of(entry["key"])
+        return Record(key, (Version(bytes_of(entry["value"] or "", f"the value of {readable(key)}"), None),))
+    except BadRecord as error:
+        return error

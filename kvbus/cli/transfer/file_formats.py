@@ -1,0 +1,197 @@
+"""Files of records in the forms that people have: JSON lines, a JSON array or object, or a table with a header."""
+
+from __future__ import annotations
+
+import json
+import re
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import cast
+
+from kvbus.cli.transfer.csv_tables import Columns, Entry, header_in, rows
+from kvbus.cli.transfer.etcd_consul import Note, exported
+from kvbus.cli.transfer.records import (
+    FIELDS,
+    KNOWN,
+    BadRecord,
+    Record,
+    Version,
+    decoder,
+    key_of,
+    own_name,
+    record_of,
+    utf8,
+    value_of,
+)
+from kvbus.errors import ConfigError
+
+Line = tuple[int, str]
+
+_TITLE_LINES = 10
+"""So many lines may stand above a table's header."""
+_EXAMPLE = '{"key": "…", "value": …}'
+_ANY_TABLE = Columns()
+_BETWEEN = re.compile(r"[\s,\[\]]*")
+
+
+def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = lambda _: None) -> Iterator[Entry]:
+    """Yield what the lines of a file hold, whichever form it has; ``note`` is told what was left out.
+
+    Raises:
+        ConfigError: it has none of them.
+    """
+    lines = enumerate(source, 1)
+    number = 0
+    try:
+        for number, record in _entries(lines, columns, note):
+            yield number, record
+    except (EOFError, OSError, UnicodeError, zlib.error) as error:
+        yield number + 1, BadRecord(f"the file is damaged from here on ({error})")
+
+
+def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
+    """Look at the first two lines that are not empty, which tell the form."""
+    head: list[Line] = []
+    told: list[str] = []
+    for line in lines:
+        head.append(line)
+        if text := line[1].strip():
+            told.append(text)
+            if len(told) == 2:
+                break
+    if not told:
+        return iter(())
+    lines = chain(head, lines)
+    if told[0][0] not in "[{":
+        return _table(lines, columns, note)
+    if columns != _ANY_TABLE:
+        raise ConfigError("this is JSON, and --key, --value and --skip-others are for tables; leave them out")
+    if told[0][0] == "[" or _is_spread(told):
+        return _document("".join(text for _, text in lines), note)
+    return _json_lines(lines, note)
+
+
+def _is_spread(told: Sequence[str]) -> bool:
+    """Say whether the first object is all there is, or goes on after its first line."""
+    if len(told) == 1:
+        return True
+    try:
+        decoder.decode(told[0])
+    except ValueError:
+        return told[1][0] != "{"
+    return False
+
+
+def _json_lines(lines: Iterable[Line], note: Note) -> Iterator[Entry]:
+    for number, line in lines:
+        if line.isspace():
+            continue
+        try:
+            for record in _records(decoder.decode(line), note):
+                yield number, record
+        except (ValueError, RecursionError) as error:
+            yield number, _problem(error)
+
+
+def _document(text: str, note: Note) -> Iterator[Entry]:
+    """Yield the records of an array, or of objects that stand one after the other over any number of lines.
+
+    An object that is the whole file may hold a value for each key instead.
+    """
+    number, counted, at = 1, 0, 0
+    is_first = True
+    is_array = text.lstrip().startswith("[")
+    while (at := cast("re.Match[str]", _BETWEEN.match(text, at)).end()) < len(text):
+        number, counted = number + text.count("\n", counted, at), at
+        try:
+            found, at = decoder.raw_decode(text, at)
+        except (ValueError, RecursionError) as error:
+            yield number, BadRecord(f"{_problem(error)}; nothing after it was read")
+            return
+        is_alone = is_first and cast("re.Match[str]", _BETWEEN.match(text, at)).end() == len(text)
+        if not is_array and is_first and (pairs := _pairs(found)):
+            if not is_alone:
+                raise ConfigError(
+                    f"line {number} begins an object that is no record, and more follows it; "
+                    'write {"key": "…", "value": …} for each, or a single object with a value for each key'
+                )
+            yield from ((number, _pair(key, value)) for key, value in pairs)
+            return
+        is_first = False
+        try:
+            for record in _records(found, note):
+                yield number, record
+        except BadRecord as error:
+            yield number, (_ambiguity(found) if is_alone and not is_array else None) or error
+    if is_array and not text.rstrip().endswith("]"):
+        yield number, BadRecord("the array has no end; the file may have been cut off")
+
+
+def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
+    titles: list[Line] = []
+    for number, line in lines:
+        if line.lstrip().startswith("{"):
+            return _json_lines(chain(titles, [(number, line)], lines), note)
+        if header := header_in(number, line, columns):
+            return rows(header, columns, (text for _, text in lines))
+        titles.append((number, line))
+        if len(titles) == _TITLE_LINES:
+            break
+    try:
+        for _, line in titles:
+            utf8(line)
+    except BadRecord as error:
+        raise ConfigError(str(error)) from error
+    if columns.key is not None:
+        raise ConfigError(f"no column is called {columns.key!r}; line {titles[0][0]} is: {titles[0][1].strip()[:100]}")
+    raise ConfigError(
+        f"line {titles[0][0]} is neither JSON nor a table's header; write {_EXAMPLE} a line, "
+        "or a table whose first line is key,value; --key and --value name other columns"
+    )
+
+
+def _records(found: object, note: Note) -> Iterable[Record | BadRecord]:
+    """Return the record that an object is, or all in an object of another store."""
+    if not isinstance(found, dict):
+        raise BadRecord(f"write {_EXAMPLE}")
+    fields = cast("dict[str, object]", found)
+    theirs = None if fields.keys() <= KNOWN else exported(fields, note)
+    return [record_of(fields)] if theirs is None else theirs
+
+
+def _pairs(found: object) -> Iterable[tuple[str, object]]:
+    """Return the members of an object that is no record but has a value for each key."""
+    if not isinstance(found, dict):
+        return ()
+    members = cast("Mapping[str, object]", found)
+    is_record = any(own_name(name) in FIELDS for name in members) or exported(members, lambda _: None) is not None
+    return () if is_record else members.items()
+
+
+def _ambiguity(found: object) -> BadRecord | None:
+    """Say what is unclear of an object with the names of fields and others, which may be a record or hold keys."""
+    names = list(cast("Mapping[str, object]", found)) if isinstance(found, dict) else []
+    fields = [name for name in names if own_name(name) in FIELDS]
+    others = [name for name in names if own_name(name) not in FIELDS]
+    if not fields or not others:
+        return None
+    return BadRecord(
+        f"{fields[0]!r} may be a key or the field of a record, which has no field {others[0]!r}; "
+        f'write a line {{"key": "…", "value": …}} for each key, or leave {others[0]!r} out'
+    )
+
+
+def _pair(key: str, value: object) -> Record | BadRecord:
+    try:
+        return Record(key_of(key), (Version(value_of(value), None),))
+    except BadRecord as error:
+        return error
+
+
+def _problem(error: Exception) -> BadRecord:
+    if isinstance(error, BadRecord):
+        return error
+    if isinstance(error, json.JSONDecodeError):
+        return BadRecord(f"not JSON ({error.msg} at column {error.colno})")
+    return BadRecord("nested too deeply")

@@ -1,0 +1,205 @@
+"""``kvbus load``: a file's records into a keyspace."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import cache
+from io import BufferedReader
+from itertools import islice
+from pathlib import Path
+from time import monotonic
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from kvbus.cli.connection import Connection, connected
+from kvbus.cli.options import (
+    DEFAULT_DEADLINE_MS,
+    ConnectOption,
+    DeadlineOption,
+    FolderOption,
+    LevelOption,
+    OutputOption,
+    TtlOption,
+    WritePrimariesOption,
+    WriteQuorumOption,
+)
+from kvbus.cli.output import (
+    EXIT_ERROR,
+    EXIT_INTERRUPTED,
+    Output,
+    complain,
+    exit_code,
+    failures_shown,
+    print_json,
+    say,
+)
+from kvbus.cli.transfer.bulk_writer import Store, Tally
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ConfigError
+
+if TYPE_CHECKING:
+    from kvbus.client.api.options import WriteOptions
+
+_CHUNK_RECORDS = 4096
+_TOLD = 10
+_INTERRUPTED = "interrupted"
+_TABLES = "Tables and texts"
+
+
+def _encoding(given: str | None) -> str | None:
+    from kvbus.system.text_files import is_encoding
+
+    if given is not None and not is_encoding(given):
+        raise typer.BadParameter(f"{given!r} is not known; write one such as windows-1252, windows-1250 or macintosh")
+    return given
+
+
+def load(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="A file of records, or - for standard input.")],
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: Annotated[
+        str | None, typer.Option("--ks", metavar="KEYSPACE", help="The keyspace, where the file names none.")
+    ] = None,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ttl_ms: TtlOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+    key: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="The column of the keys.", rich_help_panel=_TABLES)
+    ] = None,
+    value: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="The column of the values.", rich_help_panel=_TABLES)
+    ] = None,
+    skip_others: Annotated[
+        bool, typer.Option("--skip-others", help="Leave out all other columns.", rich_help_panel=_TABLES)
+    ] = False,
+    encoding: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Where it is not UTF-8 or UTF-16, such as windows-1252.",
+            callback=_encoding,
+            rich_help_panel=_TABLES,
+        ),
+    ] = None,
+) -> None:
+    """Store the records of a file: JSON lines, a JSON array or object, a CSV table, or an export of etcd or Consul.
+
+    A table begins with a line that names its columns: key, value and, if need be, ttl_ms, for how long a value lives.
+
+    A line that cannot be read is named and left out; all others are stored. A key that has a value gets the new one
+    instead, so the same file can be loaded again.
+    """
+    from kvbus.cli.transfer.csv_tables import Columns
+    from kvbus.cli.transfer.file_formats import entries
+    from kvbus.system.text_files import opened_text
+
+    tally, place = Tally(), ks or DEFAULT_KEYSPACE
+    with failures_shown(output), _opened(file) as source, connected(folder, connect, place, "topology") as link:
+        if ks is not None:
+            link.mode()
+        begun = monotonic()
+        options: WriteOptions = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline_ms}
+        store = Store(lambda: link.client.pipeline(raise_on_error=False), _keyspaces(link), ks, options, tally)
+        try:
+            # A text that nobody holds any more closes the file below it.
+            text = opened_text(source, encoding)
+            found = entries(text, Columns(key, value, skip_others), _note)
+            with _progress(source) as advance:
+                while not tally.stopped and (chunk := list(islice(found, _CHUNK_RECORDS))):
+                    store.take(chunk)
+                    advance()
+        except KeyboardInterrupt:
+            tally.stopped = _INTERRUPTED
+        except ConfigError as error:
+            raise ConfigError(f"{'standard input' if file == '-' else file}: {error}") from error
+        seconds = monotonic() - begun
+    _tell(tally, seconds, ", ".join(sorted(tally.keyspaces)) or place, output)
+    if tally.stopped == _INTERRUPTED:
+        raise typer.Exit(EXIT_INTERRUPTED)
+    if tally.failed or tally.bad_lines:
+        raise typer.Exit(EXIT_ERROR if tally.bad_lines else exit_code(tally.failed[0]))
+
+
+@cache
+def _note(said: str) -> None:
+    """Tell once what may hold for each record."""
+    complain(f"kvbus: {said}")
+
+
+def _keyspaces(link: Connection) -> dict[str, bool]:
+    """Return the cluster's keyspaces, with whether each keeps siblings."""
+    return {name: each["mode"] == "ap" and each.get("conflicts") != "newest" for name, each in link.keyspaces.items()}
+
+
+@contextmanager
+def _opened(file: str) -> Generator[BufferedReader]:
+    if file == "-":
+        yield cast("BufferedReader", sys.stdin.buffer)
+        return
+    try:
+        with Path(file).open("rb") as source:
+            yield source
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be read: {error.strerror}; name a file of records") from error
+
+
+@contextmanager
+def _progress(source: BufferedReader) -> Generator[Callable[[], None]]:
+    """Draw how much of the file is read where somebody watches standard error; yields ``advance()``."""
+    if not sys.stderr.isatty():
+        yield lambda: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
+    size = os.fstat(source.fileno()).st_size if source.seekable() else None
+    columns = (TextColumn("loading"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("loading", total=size)
+        yield lambda: bar.update(task, completed=source.tell() if size is not None else None)
+
+
+def _tell(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
+    rate = round(tally.loaded / seconds) if seconds else 0
+    ended = _ended(tally)
+    if output is Output.JSON:
+        print_json(
+            {
+                "loaded": tally.loaded,
+                "failed": len(tally.failed),
+                "degraded": tally.degraded,
+                "bad_lines": tally.bad_lines,
+                "problems": tally.problems + ended,
+                "seconds": round(seconds, 3),
+                "ops_per_second": rate,
+            }
+        )
+        return
+    say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,} a second")
+    if not (tally.loaded or tally.problems or tally.stopped):
+        complain("kvbus: the file holds no records")
+    if tally.degraded:
+        complain(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace aims at")
+    for problem in tally.problems[:_TOLD]:
+        complain(f"kvbus: {problem}")
+    if len(tally.problems) > _TOLD:
+        complain(f"kvbus: and {len(tally.problems) - _TOLD:,} more; -o json lists all")
+    for line in ended:
+        complain(f"kvbus: {line}")
+
+
+def _ended(tally: Tally) -> list[str]:
+    """Say how far a load came that was stopped."""
+    if not tally.stopped:
+        return []
+    is_told = tally.loaded and tally.stored_before > 1
+    stored = f"all records before line {tally.stored_before} are stored; " if is_told else ""
+    return [f"stopped: {tally.stopped}; {stored}the file can be loaded again"]

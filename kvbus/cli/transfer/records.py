@@ -1,0 +1,231 @@
+"""A key and what it holds, as ``kvbus dump`` writes it and ``kvbus load`` reads it.
+
+Source: docs/OPERATING.md, "Dump and load".
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from decimal import Decimal, InvalidOperation
+from typing import NamedTuple, cast
+
+from kvbus.cli.transfer.number_formats import plain_number
+
+FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
+KEYSPACE = "keyspace"
+MAX_TTL_MS = 1 << 46
+KNOWN = frozenset({*FIELDS, KEYSPACE})
+_SHOWN = 10
+"""So many characters are shown on each side of one that cannot be read."""
+_EXAMPLE = '{"key": "…", "value": …}'
+_SIBLING = frozenset({"value", "value_b64", "ttl_ms"})
+
+
+class BadRecord(ValueError):
+    """What stands there is no record; the message says why."""
+
+
+class Number(str):
+    """A number as a file has it: 2.50 stays 2.50."""
+
+    __slots__ = ()
+
+
+class Version(NamedTuple):
+    """One value and, where it is to end, its remaining life."""
+
+    value: bytes
+    ttl_ms: int | None
+
+
+class Record(NamedTuple):
+    """A key with its value, or with all of its siblings."""
+
+    key: bytes
+    versions: tuple[Version, ...]
+    keyspace: str | None = None
+    """Where it belongs; None: where the command says."""
+
+
+def record_of(given: Mapping[str, object]) -> Record:
+    """Return the record that these fields describe; their names may be in capitals.
+
+    Raises:
+        BadRecord: a field is unknown, missing or wrong.
+    """
+    fields = given if given.keys() <= KNOWN else _by_own_names(given)
+    key = _data(fields, "key")
+    keyspace = fields.get(KEYSPACE)
+    if keyspace is not None and (type(keyspace) is not str or not keyspace):
+        raise BadRecord("keyspace must be a name")
+    if "siblings" not in fields:
+        return Record(key, (_version(fields),), keyspace)
+    siblings = fields["siblings"]
+    if not isinstance(siblings, list) or not siblings or fields.keys() & _SIBLING:
+        raise BadRecord('siblings stand in place of the value: {"key": "…", "siblings": [{"value": …}, …]}')
+    return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace)
+
+
+def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> dict[str, object]:
+    """Return the fields that :func:`record_of` reads as this record; a text that is not kept is written as Base64."""
+    fields: dict[str, object] = {} if record.keyspace is None else {KEYSPACE: record.keyspace}
+    _add(fields, "key", record.key, is_kept)
+    several: list[dict[str, object]] = [{} for _ in record.versions] if len(record.versions) > 1 else []
+    for place, (value, ttl_ms) in zip(several or [fields], record.versions, strict=True):
+        _add(place, "value", value, is_kept)
+        if ttl_ms is not None:
+            place["ttl_ms"] = ttl_ms
+    if several:
+        fields["siblings"] = several
+    return fields
+
+
+def record_line(record: Record) -> bytes:
+    """Return the JSON line of a record."""
+    return json.dumps(fields_of(record), ensure_ascii=False).encode() + b"\n"
+
+
+def own_name(name: str) -> str:
+    """Return a field's name as it is listed here, which a file may write as ``TTL ms``."""
+    return name.strip().lower().replace(" ", "_")
+
+
+def value_of(value: object) -> bytes:
+    """Return a value as it is stored: text as it is, everything else as compact JSON.
+
+    Raises:
+        BadRecord: it cannot be stored as UTF-8.
+    """
+    return utf8(value if isinstance(value, str) else _compact(value))
+
+
+def key_of(key: object) -> bytes:
+    """Return a key as it is stored.
+
+    Raises:
+        BadRecord: it is empty or no text.
+    """
+    if type(key) is not str or not key:
+        raise BadRecord("key must be text of at least one character")
+    return utf8(key)
+
+
+def bytes_of(encoded: object, name: str) -> bytes:
+    """Return what stands there as Base64.
+
+    Raises:
+        BadRecord: it is none; the message calls it ``name``.
+    """
+    try:
+        return b64decode(cast("str", encoded), validate=True)
+    except (ValueError, TypeError) as error:
+        raise BadRecord(f"{name} is not Base64") from error
+
+
+def _add(fields: dict[str, object], name: str, data: bytes, is_kept: Callable[[str], bool] | None) -> None:
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        pass
+    else:
+        if is_kept is None or is_kept(text):
+            fields[name] = text
+            return
+    fields[f"{name}_b64"] = b64encode(data).decode()
+
+
+def _by_own_names(given: Mapping[str, object]) -> Mapping[str, object]:
+    fields = {own_name(name): value for name, value in given.items()}
+    for name in fields:
+        if name not in KNOWN:
+            raise BadRecord(f"there is no field {name!r}; write {_EXAMPLE}, and ttl_ms where the value is to end")
+    if len(fields) < len(given):
+        raise BadRecord("a field stands there twice")
+    return fields
+
+
+def _sibling(given: object) -> Version:
+    if isinstance(given, dict):
+        fields = _by_own_names(cast("Mapping[str, object]", given))
+        if fields.keys() <= _SIBLING:
+            return _version(fields)
+    raise BadRecord("a sibling has a value and perhaps a ttl_ms")
+
+
+def _version(fields: Mapping[str, object]) -> Version:
+    ttl_ms = fields.get("ttl_ms")
+    return Version(_data(fields, "value"), None if ttl_ms is None else _life(ttl_ms))
+
+
+def _data(fields: Mapping[str, object], name: str) -> bytes:
+    """Return a key or value: what stands under its name, or as Base64 under ``name_b64``."""
+    encoded = fields.get(f"{name}_b64")
+    if (name in fields) == (encoded is not None):
+        raise BadRecord(f"{name} and {name}_b64 exclude each other" if name in fields else f"write {_EXAMPLE}")
+    if name in fields:
+        return key_of(fields[name]) if name == "key" else value_of(fields[name])
+    data = bytes_of(encoded, f"{name}_b64")
+    if name == "key" and not data:
+        raise BadRecord("key must have at least one byte")
+    return data
+
+
+def _life(ttl_ms: object) -> int:
+    try:
+        # JSON has one way to write a number, and people have many.
+        text = ttl_ms if isinstance(ttl_ms, Number) else plain_number(ttl_ms) if isinstance(ttl_ms, str) else ""
+        life = Decimal(text)
+        if 1 <= life <= MAX_TTL_MS and life == int(life):
+            return int(life)
+    except InvalidOperation:
+        pass
+    except ValueError as error:
+        raise BadRecord(f"ttl_ms {error}") from error
+    shown = ttl_ms if isinstance(ttl_ms, str) else _compact(ttl_ms)
+    raise BadRecord(f"ttl_ms must be a whole number of milliseconds from 1 to {MAX_TTL_MS}, not {shown[:40]}")
+
+
+def _compact(value: object) -> str:
+    """Return JSON without blanks; numbers keep their text."""
+    if isinstance(value, Number):
+        return value
+    if isinstance(value, dict):
+        members = cast("dict[str, object]", value).items()
+        return f"{{{','.join(f'{_compact(name)}:{_compact(member)}' for name, member in members)}}}"
+    if isinstance(value, list):
+        return f"[{','.join(map(_compact, cast('list[object]', value)))}]"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def utf8(text: str) -> bytes:
+    """Return a text's bytes.
+
+    Raises:
+        BadRecord: it has none in UTF-8, as with a byte that is no text in the encoding of its file.
+    """
+    try:
+        return text.encode()
+    except UnicodeEncodeError as error:
+        half = ord(text[error.start])
+        if 0xDC80 <= half <= 0xDCFF:
+            around = text[max(error.start - _SHOWN, 0) : error.start + _SHOWN]
+            shown = around.encode(errors="surrogateescape").decode("windows-1252", "replace").strip()
+            raise BadRecord(
+                f"byte 0x{half - 0xDC00:x} is no text in the file's encoding; if {shown!r} is right, load it with "
+                "--encoding windows-1252, else with another one, or save it as UTF-8"
+            ) from error
+        raise BadRecord("half of a surrogate pair cannot be stored as UTF-8") from error
+
+
+def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        names = [name for name, _ in pairs]
+        raise BadRecord(f"{next(name for name in names if names.count(name) > 1)!r} stands there twice")
+    return fields
+
+
+decoder = json.JSONDecoder(object_pairs_hook=_object, parse_float=Number, parse_int=Number, parse_constant=Number)
+"""Reads JSON so that numbers keep their text, and nothing is lost to a name that stands there twice."""

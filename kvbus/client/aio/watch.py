@@ -1,0 +1,179 @@
+"""Watching keys in an event loop: a task and a client for each node that is asked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from time import monotonic
+from typing import Protocol, cast
+
+from kvbus.client.aio.futures import Gathered
+from kvbus.client.api.options import Terms
+from kvbus.client.api.watch import Change, Following, Source, Told, covers, sources
+from kvbus.client.replies import Fields, Outcome
+from kvbus.errors import BadRequest, ClientError, TooLarge, Unauthorized, UnknownKeyspace, Unsupported
+
+_MOST_WAITING = 1000
+"""So many changes wait for the caller; then nodes are asked no more until it has taken some."""
+_PAUSE_SECONDS = 0.1
+_SHUN_SECONDS = 2.0
+"""So long another node is preferred to one that failed; and the longest pause where one after the other fails."""
+_LEAST_DEADLINE_MS = 5000
+"""A watch is not in the hurry that a client's other requests may be in."""
+_FOR_THE_CALLER = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported)
+
+
+Run = Callable[[Sequence[Gathered]], Awaitable[Sequence[Outcome]]]
+
+
+class Cluster(Protocol):
+    """What a watch has to know of the cluster."""
+
+    async def hello(self) -> Fields:
+        """Return a node's introduction."""
+        ...
+
+    async def topology(self) -> Fields:
+        """Return the nodes and the owners of each partition."""
+        ...
+
+
+def _is_passing(error: BaseException) -> bool:
+    """Say whether another node, or the same one later, may do better."""
+    return isinstance(error, ClientError) and not isinstance(error, _FOR_THE_CALLER)
+
+
+class AsyncWatch:
+    """One watch of a client: ``connect`` opens another one, of a single node, and gives what runs operations there."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        connect: Callable[[Source], AbstractAsyncContextManager[Run]],
+        terms: Terms,
+        prefix: bytes,
+        *,
+        is_initial: bool,
+        beat_seconds: float,
+    ) -> None:
+        self._cluster = cluster
+        self._connect = connect
+        if type(beat_seconds) not in (int, float) or not beat_seconds > 0:
+            raise ValueError(f"beat_s must be a number of seconds above 0, not {beat_seconds!r}")
+        self._terms = terms._replace(deadline_ms=max(terms.deadline_ms, _LEAST_DEADLINE_MS))
+        self._prefix = prefix
+        self._is_initial, self._beat_seconds = is_initial, beat_seconds
+        self._changes: asyncio.Queue[Change | Exception] = asyncio.Queue(_MOST_WAITING)
+        # Who has a part of the news tells it whole, before others tell what came later.
+        self._telling = asyncio.Lock()
+        self._tasks: dict[Source, asyncio.Task[None]] = {}
+        self._partitions = 0
+        self._begun: set[int] = set()
+        # Those that have been up to date since the caller last heard so.
+        self._fresh: dict[Source, None] = {}
+        self._shunned: dict[str, float] = {}
+
+    async def changes(self) -> AsyncGenerator[Change, None]:
+        """Yield what changes, for ever.
+
+        Raises:
+            ClientError: this cannot be watched, or not by this client.
+            RuntimeError: the client was closed.
+        """
+        keeper = asyncio.create_task(self._keep_or_tell())
+        try:
+            while True:
+                change = await self._changes.get()
+                if isinstance(change, Exception):
+                    raise change
+                yield change
+        finally:
+            for task in (keeper, *self._tasks.values()):
+                task.cancel()
+            await asyncio.gather(keeper, *self._tasks.values(), return_exceptions=True)
+
+    async def _keep_or_tell(self) -> None:
+        try:
+            await self._keep()
+        except Exception as error:
+            await self._changes.put(error)
+
+    async def _keep(self) -> None:
+        """See that each partition is watched at some node.
+
+        Raises:
+            Exception: what only the caller can mend.
+        """
+        told: Told | None = None
+        pause = _PAUSE_SECONDS
+        while True:
+            try:
+                topology = await self._cluster.topology()
+                if told is None:
+                    told = await self._begin(topology)
+            except ClientError as error:
+                if not _is_passing(error):
+                    raise
+                await asyncio.sleep(_PAUSE_SECONDS)
+                continue
+            followed = {partition for source in self._tasks for partition in source.partitions}
+            missing = [
+                each for each in range(len(cast("Sequence[object]", topology["owners"]))) if each not in followed
+            ]
+            shunned = [address for address, until in self._shunned.items() if until > monotonic()]
+            for source in sources(topology, self._terms.keyspace, missing, shunned):
+                self._tasks[source] = asyncio.create_task(self._follow(told, source))
+            if not self._tasks:
+                await asyncio.sleep(_PAUSE_SECONDS)
+                continue
+            begun = monotonic()
+            done, _ = await asyncio.wait(self._tasks.values(), return_when=asyncio.FIRST_COMPLETED)
+            for source in [source for source, task in self._tasks.items() if task in done]:
+                failure = self._tasks.pop(source).exception()
+                self._fresh.pop(source, None)
+                self._shunned[source.address] = monotonic() + _SHUN_SECONDS
+                if failure is not None and not _is_passing(failure):
+                    raise failure
+            # Each beginning is a look at all keys.
+            pause = min(2 * pause, _SHUN_SECONDS) if monotonic() - begun < _SHUN_SECONDS else _PAUSE_SECONDS
+            await asyncio.sleep(pause)
+
+    async def _begin(self, topology: Fields) -> Told:
+        keyspaces = cast("Mapping[str, Mapping[str, object]]", (await self._cluster.hello())["keyspaces"])
+        if self._terms.keyspace not in keyspaces:
+            raise UnknownKeyspace(f"no keyspace {self._terms.keyspace!r}; there are: {', '.join(keyspaces)}")
+        mode = str(keyspaces[self._terms.keyspace]["mode"])
+
+        def is_older(one: bytes | None, other: bytes | None) -> bool:
+            # A mode's package is large, and this is rare.
+            from kvbus.plugins import token_dots
+
+            return covers(token_dots(mode, other or b""), token_dots(mode, one or b""))
+
+        self._partitions = len(cast("Sequence[object]", topology["owners"]))
+        return Told(self._terms, self._prefix, self._partitions, is_older)
+
+    async def _follow(self, told: Told, source: Source) -> None:
+        """Tell the caller what one node knows, until it fails."""
+        tells_first = self._is_initial or not self._begun.isdisjoint(source.partitions)
+        async with self._connect(source) as run:
+            steps = Following(told, source, Gathered, monotonic, tells_first=tells_first).steps(self._beat_seconds)
+            operations = next(steps)
+            while True:
+                # What was learnt goes first: a node may have nothing to tell for long.
+                async with self._telling:
+                    news, told.news = told.news, []
+                    for change in news:
+                        await self._changes.put(change)
+                if not operations:
+                    self._begun.update(source.partitions)
+                    await self._is_fresh(source)
+                operations = steps.send(await run(cast("Sequence[Gathered]", operations)) if operations else ())
+
+    async def _is_fresh(self, source: Source) -> None:
+        """Tell the caller that nothing is left to be told, once all nodes have said so."""
+        self._fresh[source] = None
+        if sum(len(each.partitions) for each in self._fresh) == self._partitions:
+            self._fresh.clear()
+            await self._changes.put(Change(None))

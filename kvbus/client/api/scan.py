@@ -1,0 +1,122 @@
+"""A scan: page after page until the cursor is null. Source: PROTOCOL.md, "Operations"."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator, Mapping
+from typing import cast
+
+from kvbus.client.api.options import READ_OPTIONS, Options, Terms, terms, to_bytes
+from kvbus.client.api.requests import Make, Request
+from kvbus.client.replies import ExpiringEntry, Fields, ScanEntry
+from kvbus.errors import Internal
+
+
+class Scan:
+    """The keys with ``prefix``, partition by partition, each in key order.
+
+    ``finished`` tells that there is no further page, ``degraded`` that too few replicas answered for one of them to be
+    surely complete. ``receipt`` is that of the last page. The deadline holds for each page by itself.
+    """
+
+    def __init__(
+        self,
+        own: Terms,
+        prefix: object,
+        with_values: bool,
+        page_keys: int | None,
+        asked: Mapping[str, object],
+        with_ttl: bool = False,
+    ) -> None:
+        self._terms = terms(own, asked, READ_OPTIONS, "scan") if asked else own
+        fixed: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
+        if with_values:
+            fixed["with_values"] = True
+        if with_ttl:
+            fixed["with_ttl"] = True
+        if page_keys is not None:
+            fixed["limit"] = page_keys
+        self._fixed: Options = tuple(fixed.items())
+        self._cursor: bytes | None = None
+        self.finished = self.degraded = False
+        self.receipt: Fields | None = None
+
+    def next_page(self, make: Make[Request]) -> Request:
+        """Return the request for the next page."""
+        cursor: Options = () if self._cursor is None else (("cursor", self._cursor),)
+        return make("scan", self._terms.beside((*self._fixed, *cursor)), None, None, None)
+
+    def take(self, reply: Fields) -> list[ScanEntry]:
+        """Return a page's entries and remember where to go on.
+
+        Raises:
+            Internal: the page is none.
+        """
+        keys, values, cursor = reply.get("keys"), reply.get("values"), reply.get("cursor")
+        if type(keys) is not list or not (cursor is None or type(cursor) is bytes):
+            raise Internal("a node sent a scan page that breaks the protocol", definite=True)
+        self._cursor = cursor
+        self.finished = cursor is None
+        self.receipt = cast("Fields | None", reply.get("receipt"))
+        degraded = reply.get("degraded") is True
+        self.degraded = self.degraded or degraded
+        found = cast("list[bytes]", keys)
+        if type(values) is not list:
+            return [ScanEntry(key, [], degraded) for key in found]
+        columns = cast("list[list[bytes]]", values)
+        lives = reply.get("ttls_ms")
+        if type(lives) is not list:
+            return [ScanEntry(key, held, degraded) for key, held in zip(found, columns, strict=False)]
+        entries = [ExpiringEntry(key, held, degraded) for key, held in zip(found, columns, strict=False)]
+        for entry, left in zip(entries, cast("list[list[int | None]]", lives), strict=False):
+            entry.lives = left
+        return list(entries)
+
+
+class Entries(Iterator[ScanEntry]):
+    """What a scan meets, one key after the other."""
+
+    def __init__(self, scan: Scan, found: Generator[ScanEntry]) -> None:
+        self._scan = scan
+        self._found = found
+
+    @property
+    def degraded(self) -> bool:
+        """Whether too few replicas answered for one of the pages so far, which may have had no key at all."""
+        return self._scan.degraded
+
+    @property
+    def receipt(self) -> Fields | None:
+        """What the last page so far is worth, if that was asked for."""
+        return self._scan.receipt
+
+    def __next__(self) -> ScanEntry:
+        return next(self._found)
+
+    def close(self) -> None:
+        """End the scan before its end."""
+        self._found.close()
+
+
+class AsyncEntries(AsyncIterator[ScanEntry]):
+    """What a scan meets, one key after the other."""
+
+    def __init__(self, scan: Scan, found: AsyncGenerator[ScanEntry, None]) -> None:
+        self._scan = scan
+        self._found = found
+
+    @property
+    def degraded(self) -> bool:
+        """As :attr:`Entries.degraded`."""
+        return self._scan.degraded
+
+    @property
+    def receipt(self) -> Fields | None:
+        """As :attr:`Entries.receipt`."""
+        return self._scan.receipt
+
+    async def __anext__(self) -> ScanEntry:
+        return await anext(self._found)
+
+    async def aclose(self) -> None:
+        """End the scan before its end."""
+        await self._found.aclose()

@@ -1,0 +1,1 @@
+"""The client's pure state machine: routing, batching, retries and cluster discovery."""

@@ -1,0 +1,379 @@
+"""The client as a pure machine: operations in, frames and outcomes out. No socket, no clock.
+
+Rules:
+
+- Every operation is settled exactly once: by its answer, or by the machine at its deadline and a margin.
+- A write that may have reached a node is never sent again; when its connection is lost the outcome is unknown.
+- A read whose connection is lost, and anything that a node refused for reasons of its own (``shutting_down``,
+  ``overloaded``, ``stale_epoch``) with nothing applied, goes to another replica within the deadline.
+- A new connection carries a hello and nothing else until the node that is meant has answered it.
+- Operations on one key take effect in the order of their submission: see :mod:`kvbus.client.machine.per_key_order`.
+
+An operation's way::
+
+    submitted ──flush──► waiting ──flush──► in flight ──answer──► settled
+                            ▲  (a node is up)   │
+                            └── retry: delayed ◄┘
+
+The shell calls :meth:`ClientMachine.flush` after every turn in which something happened, or as soon as ``submit`` says
+that frames are full, and sends what it returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import Literal, NamedTuple
+
+from kvbus.client.api.member_id import ANYBODY, Expected
+from kvbus.client.api.operation import WRITES, Operation
+from kvbus.client.failures import Unreachable
+from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
+from kvbus.client.machine.discovery import Introduction
+from kvbus.client.machine.handshake import HELLO_ID, Recognition
+from kvbus.client.machine.locality import Nearness
+from kvbus.client.machine.node_selection import LinkState, NodeConnections
+from kvbus.client.machine.per_key_order import KeyOrders
+from kvbus.client.machine.retries import SHUN_SECONDS, Retries
+from kvbus.client.machine.routing import ANY_NODE
+from kvbus.client.machine.timeouts import crowded_out, no_answer, timeout, unknown, unreachable
+from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
+from kvbus.errors import (
+    ClientError,
+    Internal,
+    Overloaded,
+    TooLarge,
+)
+from kvbus.wire.cbor import CborError, decode_map
+
+Routing = Literal["topology", "direct"]
+
+MARGIN_SECONDS = 0.25
+"""How long after the deadline the client gives up: the node's own answer at the deadline says more."""
+SWEEP_SECONDS = 0.025
+"""How often the shell should call ``sweep`` while something is open."""
+REQUEST_BYTES = 16 << 20
+MAX_OPEN = 262_144
+MAX_UNANSWERED = 8192
+"""How many frames are on their way at most: a node keeps 16,384 unread replies for a client."""
+_FLUSH_OPERATIONS = 16_384
+_HELLO = 0
+"""The request id of hellos: whether one was sent matters to nobody, as it is said again."""
+
+
+class Send(NamedTuple):
+    """Effect: send ``body`` to ``address``; report ``request_id`` to ``not_sent`` if that fails."""
+
+    address: str
+    request_id: int
+    body: bytes
+
+
+class _Request(NamedTuple):
+    address: str
+    frame: Frame
+    deadline: float
+
+
+class ClientMachine:
+    """All state of one client. Times are seconds of one monotonic clock, given by the shell.
+
+    ``routing`` "topology" learns the cluster's table and sends each request straight to a replica; "direct" sends
+    everything to the first of ``addresses`` that can be reached. ``packing`` False puts each operation into a frame
+    of its own. ``client_name`` introduces the client to the nodes; ``first_home`` (any number, best a random one)
+    spreads clients over the replicas. ``expected``: see :class:`kvbus.client.machine.handshake.Recognition`.
+
+    A client stays with one replica of a group while it can: the versions of a key whose writes one node coordinates
+    have one actor, which is the cheap case everywhere, and what it sends meets in one node's ticks.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        routing: Routing = "topology",
+        packing: bool = True,
+        client_name: str = "kvbus-python",
+        first_home: int = 0,
+        expected: Expected = ANYBODY,
+    ) -> None:
+        self.links = NodeConnections(addresses)
+        self.unmatched_replies = 0
+        self._direct = routing == "direct"
+        self._packing = packing
+        self._recognition = Recognition(client_name, addresses, expected)
+        self._nearness = Nearness()
+        self._introduction = None if self._direct else Introduction()
+        self._retries = Retries(self.links, self._ask_for_topology, is_direct=self._direct)
+        self._submitted: list[Operation] = []
+        self._waiting: list[Operation] = []
+        self._taken_back = 0
+        self._delayed: list[Operation] = []
+        self._orders = KeyOrders()
+        self._open: dict[int, _Request] = {}
+        self._open_operations = 0
+        self._next_id = 0
+        self._first_home = first_home
+        self._first_used: tuple[str, ...] = ()
+        self._enough = FRAME_KEYS
+
+    def submit(self, operation: Operation) -> bool:
+        """Take an operation; it leaves with the next flush. The operation itself is the ticket.
+
+        Returns True when a frame's worth waits for each replica set: flushed now, it keeps the nodes busy while the
+        caller issues more. Never while earlier operations could not leave: they would be packed again each time.
+        """
+        submitted = self._submitted
+        submitted.append(operation)
+        return len(submitted) >= self._enough and not self._waiting
+
+    @property
+    def busy(self) -> bool:
+        """Tell whether anything is open, so that ``sweep`` must be called."""
+        return bool(self._open or self._waiting or self._delayed or self._submitted)
+
+    @property
+    def sendable(self) -> bool:
+        """Tell whether a flush would send something."""
+        is_ready = bool(self._submitted or self._waiting) and self.links.any_up and self._has_room()
+        return is_ready or self._recognition.is_due
+
+    def flush(self, now: float) -> list[Send]:
+        """Pack what was submitted and what waits; return the frames to send, in order."""
+        self._admit(now)
+        sends: list[Send] = []
+        if self._recognition.is_due:
+            for newcomer, hello, is_again in self._recognition.hellos(now):
+                sends.append(Send(newcomer, _HELLO, hello))
+                if is_again:
+                    self.links.overlook(newcomer)
+        if self._introduction is not None and self.links.any_up:
+            self._waiting += self._introduction.questions(now)
+        if not (self._waiting and self.links.any_up and self._has_room()):
+            return sends
+        count = _FLUSH_OPERATIONS if self._packing else MAX_UNANSWERED - len(self._open)
+        operations, later = self._waiting[:count], self._waiting[count:]
+        kept: list[Operation] = []
+        self._taken_back = 0
+        homes: dict[int, str | None] = {}
+        too_large: list[Operation] = []
+        table = self._introduction.table if self._introduction is not None else None
+        for frame in pack(operations, table, packing=self._packing, batch_keys=self._recognition.batch_keys):
+            group = frame.group
+            if group not in homes:
+                homes[group] = self._home(group, now)
+            address = homes[group]
+            if address is None or len(self._open) >= MAX_UNANSWERED:
+                kept += frame.operations
+                continue
+            self._orders.fill(frame, self._recognition.batch_keys)
+            self._next_id += 1
+            body = frame.encode(self._next_id, now)
+            if len(body) > REQUEST_BYTES:
+                for operation in frame.operations:
+                    operation.settle(TooLarge(f"a request may have {REQUEST_BYTES} bytes, this one has {len(body)}"))
+                too_large += frame.operations
+                continue
+            self._open[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
+            self._open_operations += len(frame.operations)
+            sends.append(Send(address, self._next_id, body))
+        self._waiting = kept + later
+        self._ended_apart(too_large)
+        return sends
+
+    def received(self, address: str, body: bytes, now: float) -> None:
+        """Take one reply: settle its operations, or send them elsewhere."""
+        try:
+            reply = decode_map(body)
+        except CborError:
+            self.unmatched_replies += 1
+            return
+        request_id = reply.get("id")
+        request = self._open.get(request_id) if isinstance(request_id, int) else None
+        if request is None or request.address != address or not isinstance(request_id, int):
+            if request_id == HELLO_ID:
+                self._recognise(address, reply, now)
+            else:
+                # It came after the client gave up, or answers a frame that the node could not read.
+                self.unmatched_replies += 1
+            return
+        operations = self._close(request_id).frame.operations
+        count = len(operations)
+        try:
+            found = outcomes(operations[0].kind, count, count > 1, reply)
+        except MalformedReply as error:
+            found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
+        refused_whole = reply.get("ok") is not True
+        again: list[Operation] = []
+        for operation, outcome in zip(operations, found, strict=True):
+            if isinstance(outcome, ClientError):
+                crowded = count > 1 and (refused_whole or operation.kind == "get")
+                if self._retries.goes_again(operation, outcome, address, crowded, now):
+                    again.append(operation)
+                    continue
+            operation.settle(outcome)
+        if again:
+            self._send_again(again, now)
+            kept = dict.fromkeys(again)
+            operations = [operation for operation in operations if operation not in kept]
+        self._waiting += self._orders.ended(operations)
+        self._learn(now)
+
+    def outdated(self) -> list[str]:
+        """Return the nodes to connect to anew, which owe no answer any more."""
+        asked = {request.address for request in self._open.values()}
+        return [address for address in self.links.outdated if address not in asked]
+
+    def link_changed(self, address: str, state: LinkState, now: float) -> None:
+        """Follow a connection; what was in flight on a lost one goes elsewhere or fails."""
+        self.links.set(address, state)
+        if state is not LinkState.CONNECTED:
+            self._lost(address, now)
+        elif address in self.links.addresses:
+            self._recognition.connected(address)
+
+    def link_failed(self, address: str, reason: str, *, is_refused: bool = False) -> None:
+        """Take note that there is no connection to ``address``, and why: perhaps this client is not let in."""
+        self.links.fail(address, reason, is_refused=is_refused)
+
+    def not_sent(self, request_id: int, now: float) -> None:
+        """Take back a frame that the socket refused: nothing of it left."""
+        if request_id == _HELLO:
+            return
+        request = self._close(request_id)
+        self.links.shun(request.address, now + SWEEP_SECONDS)
+        operations = self._orders.take_back(request.frame.operations)
+        self._waiting[self._taken_back : self._taken_back] = operations
+        self._taken_back += len(operations)
+
+    def sweep(self, now: float) -> None:
+        """Settle what is past its deadline."""
+        late = now - MARGIN_SECONDS
+        for request_id in [number for number, request in self._open.items() if request.deadline < late]:
+            request = self._close(request_id)
+            self.links.shun(request.address, now + SHUN_SECONDS)
+            for operation in request.frame.operations:
+                operation.settle(timeout(operation, request.address))
+            self._waiting += self._orders.ended(request.frame.operations)
+        self._admit(now)
+        if self._waiting:
+            self._recognition.look(now)
+            due = inf if self.links.all_closed else now
+            overdue = [operation for operation in self._waiting if operation.deadline <= due]
+            self._waiting = [operation for operation in self._waiting if operation.deadline > due]
+            for operation in overdue:
+                operation.settle(self._not_taken(operation, now))
+            self._ended_apart(overdue)
+        for operation in self._orders.overdue(now):
+            operation.settle(crowded_out())
+
+    def close(self) -> None:
+        """Settle everything that is open: what was never sent failed, the outcome of the rest is unknown."""
+        for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
+            operation.settle(Unreachable("the client was closed before the request was sent"))
+        self._submitted, self._waiting, self._delayed = [], [], []
+        for request_id in list(self._open):
+            for operation in self._close(request_id).frame.operations:
+                operation.settle(unknown("the client was closed before the answer came", "client closed"))
+
+    def _admit(self, now: float) -> None:
+        """Start the clock of what is new; end the pause of what was delayed."""
+        if self._submitted:
+            operations, self._submitted = self._submitted, []
+            room = MAX_OPEN - self._open_operations - len(self._waiting) - len(self._delayed) - self._orders.waiting()
+            for operation in operations[max(0, room) :]:
+                operation.settle(Overloaded(f"{MAX_OPEN} operations are open; await some before sending more"))
+            del operations[max(0, room) :]
+            self._waiting += self._orders.begin(operations, now)
+        if self._delayed:
+            self._waiting += [operation for operation in self._delayed if operation.due <= now]
+            self._delayed = [operation for operation in self._delayed if operation.due > now]
+
+    def _has_room(self) -> bool:
+        """Tell whether frames may leave: an eighth of those that may be on their way, so that packing them pays."""
+        return len(self._open) <= MAX_UNANSWERED * 7 // 8
+
+    def _home(self, group: int, now: float) -> str | None:
+        if self._introduction is None:
+            address = self.links.first(now)
+        else:
+            table = self._introduction.table
+            # Until the members are known, another node may be one of another cluster with the same name.
+            replicas = (
+                self._first_used if table is None else table.holders if group == ANY_NODE else table.groups[group]
+            )
+            address = self.links.choose(replicas, self._first_home + group, now)
+        if address is not None and self._recognition.cluster is None:
+            self._first_used = (address,)
+            self._refuse(self._recognition.settle_on(address))
+        return address
+
+    def _close(self, request_id: int) -> _Request:
+        request = self._open.pop(request_id)
+        self._open_operations -= len(request.frame.operations)
+        return request
+
+    def _ended_apart(self, operations: Sequence[Operation]) -> None:
+        """Let what waited for ``operations`` go, which are on any keyspaces."""
+        for operation in operations:
+            self._waiting += self._orders.ended([operation])
+
+    def _send_again(self, operations: Sequence[Operation], now: float) -> None:
+        for operation in self._orders.take_back(operations):
+            (self._delayed if operation.due > now else self._waiting).append(operation)
+
+    def _not_taken(self, operation: Operation, now: float) -> Outcome:
+        """Return the outcome of an operation that never left."""
+        if not self._has_room() or self._home(ANY_NODE, now) is not None:
+            return crowded_out()
+        silent = None if self.links.any_up else self.links.silent()
+        return unreachable(self.links) if silent is None else no_answer(operation, silent)
+
+    def _recognise(self, address: str, reply: Fields, now: float) -> None:
+        """Take the answer to a hello: use the connection, or say why not."""
+        said_at = self._recognition.said_at(address)
+        if said_at is None:
+            return
+        objection = self._recognition.objection(address, reply, is_alone=not self.links.any_up)
+        if objection:
+            self.links.refuse(address, objection)
+            self._ask_for_topology()
+        else:
+            self.links.set(address, LinkState.UP)
+            self._nearness.answered(address, now - said_at)
+            self.links.near = self._nearness.near
+
+    def _refuse(self, objections: Mapping[str, str]) -> None:
+        for address, objection in objections.items():
+            self.links.refuse(address, objection)
+
+    def _lost(self, address: str, now: float) -> None:
+        self._recognition.lost(address)
+        lost = [number for number, request in self._open.items() if request.address == address]
+        if lost:
+            self._ask_for_topology()
+        for request_id in lost:
+            operations = self._close(request_id).frame.operations
+            if operations[0].kind in WRITES:
+                for operation in operations:
+                    operation.settle(unknown(f"the connection to {address} was lost", "connection lost"))
+                operations = self._orders.ended(operations)
+            self._waiting += operations
+
+    def _ask_for_topology(self) -> None:
+        if self._introduction is not None:
+            self._introduction.ask_again()
+
+    def _learn(self, now: float) -> None:
+        """Follow a topology that came in: connections to new members, none to members that left."""
+        introduction = self._introduction
+        if introduction is not None and introduction.fresh is not None:
+            table, introduction.fresh = introduction.fresh, None
+            self._enough = FRAME_KEYS * len(table.groups)
+            self._refuse(self._recognition.follow(table))
+            self._nearness.follow(table.dcs)
+            self.links.near = self._nearness.near
+            # One that has left still answers what it was asked.
+            asked = [request.address for request in self._open.values()]
+            for address in self.links.follow((*table.members, *asked)):
+                self._lost(address, now)

@@ -1,0 +1,44 @@
+"""What becomes of operations that no node answered."""
+
+from __future__ import annotations
+
+from kvbus.client.api.operation import WRITES, Operation
+from kvbus.client.failures import Unreachable
+from kvbus.client.machine.node_selection import NodeConnections
+from kvbus.client.replies import Outcome
+from kvbus.errors import RequestTimeout, Unauthorized
+
+
+def timeout(operation: Operation, address: str) -> Outcome:
+    """Return the outcome of an operation that was sent to ``address``."""
+    if operation.kind in WRITES:
+        return unknown(f"no answer from {address} within {operation.terms.deadline_ms} ms", "deadline")
+    return no_answer(operation, address)
+
+
+def no_answer(operation: Operation, address: str) -> Outcome:
+    """Return the outcome of an operation that changed nothing, as nobody answers at ``address``."""
+    message = f"no answer from {address} within {operation.terms.deadline_ms} ms"
+    fix = "ask again, set a longer deadline_ms, or check that this is a node's client address"
+    return RequestTimeout(f"{message}; {fix}", details={"cause": "deadline"})
+
+
+def unknown(what: str, cause: str) -> Outcome:
+    """Return the outcome of a write that may have been applied."""
+    return RequestTimeout(f"{what}; a write may have been applied: read to know", details={"cause": cause})
+
+
+def crowded_out() -> Outcome:
+    """Return the outcome of an operation for which there was no room."""
+    return Unreachable("too many operations were issued before it; issue fewer at a time or set a longer deadline_ms")
+
+
+def unreachable(links: NodeConnections) -> Outcome:
+    """Return the outcome of an operation that no node could be sent."""
+    if links.all_closed:
+        by_reason: dict[str, list[str]] = {}
+        for name in links.addresses:
+            by_reason.setdefault(links.troubles[name], []).append(name)
+        return Unauthorized("; ".join(f"{', '.join(names)}: {why}" for why, names in by_reason.items()))
+    tried = [f"{name} ({links.troubles[name]})" if name in links.troubles else name for name in links.addresses]
+    return Unreachable(f"none of {', '.join(tried)} could be reached; start a node or give other addresses")

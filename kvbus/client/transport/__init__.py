@@ -1,0 +1,1 @@
+"""The client's ZeroMQ sockets and credentials."""

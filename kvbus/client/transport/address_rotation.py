@@ -1,0 +1,72 @@
+"""Where to connect to for a node: each address of its host's name in turn."""
+
+from __future__ import annotations
+
+from kvbus.client.url import is_name
+from kvbus.system.dns import HostNames
+
+_QUICK_SECONDS = 0.1
+_PATIENCE_SECONDS = 1.0
+_FIRST_PAUSE_SECONDS = 0.05
+_LONGEST_PAUSE_SECONDS = 1.0
+_LONGEST_REST_SECONDS = 8.0
+
+
+class Attempts:
+    """Goes through a node's addresses while it has no connection, with pauses that grow from round to round.
+
+    ``is_named``: the address has a host's name in it; else there is one thing to connect to.
+    """
+
+    def __init__(self, names: HostNames, address: str, now: float, *, pause: float = 0.0) -> None:
+        self.address = address
+        self.is_named = is_name(address)
+        self._names = names
+        self._host, _, self._port = address.removeprefix("tcp://").rpartition(":")
+        self._begun = now
+        self._endpoints: list[str] = []
+        self._tried: dict[str, None] = {}
+        self._due = now + pause
+        self._pause = _FIRST_PAUSE_SECONDS
+
+    @property
+    def has_more(self) -> bool:
+        """Whether an address is left that was not tried in this round."""
+        return any(endpoint not in self._tried for endpoint in self._endpoints)
+
+    def next(self, now: float) -> str | None:
+        """Return what to connect to now, if anything."""
+        self._endpoints = self._found(now)
+        if not (self._tried and self.has_more):
+            if now < self._due:
+                return None
+            self._tried.clear()
+        for endpoint in self._endpoints:
+            if endpoint not in self._tried:
+                self._tried[endpoint] = None
+                self._due = now + self._pause
+                self._pause = max(self._pause, min(self._pause * 2, _LONGEST_PAUSE_SECONDS))
+                return endpoint
+        return None
+
+    def rest(self, now: float, chance: float) -> None:
+        """Wait for longer, as the node does not let this client in; ``chance``, from 0 to 1, parts it from others."""
+        self._pause = min(max(self._pause, _LONGEST_PAUSE_SECONDS) * 2, _LONGEST_REST_SECONDS)
+        self._due = now + self._pause * (0.5 + chance / 2)
+
+    def is_quick(self, now: float) -> bool:
+        """Whether the name's addresses may be known any moment."""
+        return not self._endpoints and now - self._begun < _QUICK_SECONDS
+
+    def trouble(self, now: float) -> str:
+        """Return why there is nothing to connect to; empty while there may soon be."""
+        if self._endpoints:
+            return ""
+        no_answer = "the lookup of its name is not answered" if now - self._begun >= _PATIENCE_SECONDS else ""
+        return self._names.failure(self._host) or no_answer
+
+    def _found(self, now: float) -> list[str]:
+        if not self.is_named:
+            return [self.address]
+        self._names.look_up(self._host, now)
+        return self._names.endpoints(self._host, self._port)

@@ -1,0 +1,1 @@
+"""Node configuration: the schema of the file, its validation, and warnings about likely mistakes."""

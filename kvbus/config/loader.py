@@ -1,0 +1,266 @@
+"""One node's configuration, checked as a whole: what :func:`kvbus.runtime.server.run_node` is given.
+
+``load_config`` reads the file and the environment that it is handed, once, at the start; nothing below it does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from ipaddress import ip_address
+from pathlib import Path
+
+from kvbus.config.node_config import NOT_IN_CP, Listen, NodeConfig, copies
+from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
+from kvbus.core.keyspace import Keyspace, space_of
+from kvbus.core.membership.addresses import is_wildcard
+from kvbus.core.placement.table import load_bounds
+from kvbus.core.topology import Member
+from kvbus.errors import ConfigError
+from kvbus.plugins import engine_plugin, mode_plugin
+from kvbus.ports.engine import EngineSettings
+from kvbus.ports.mode import Limits
+
+__all__ = ["Listen", "NodeConfig", "copies", "load_config"]
+
+# These need not be loaded to know that they are there.
+_OWN_MODES = ("ap", "cp")
+# R and W where a keyspace names none.
+_TARGET = 2
+_ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
+
+
+def load_config(path: Path, environ: Mapping[str, str]) -> NodeConfig:
+    """Read and check the configuration file at ``path`` with ``environ`` laid over it.
+
+    A relative ``data_dir`` starts at the file's folder. The directory itself is not looked at.
+
+    Raises:
+        ConfigError: something is wrong; the message names the key, where it stands, and the fix.
+    """
+    settings, origin = read_settings(path, environ)
+    return _Checker(settings, origin).config()
+
+
+class _Checker:
+    """Checks what pydantic cannot: how the keys of one file go together."""
+
+    def __init__(self, settings: Settings, origin: Origin) -> None:
+        self._settings = settings
+        self._origin = origin
+
+    def config(self) -> NodeConfig:
+        settings = self._settings
+        if settings.cluster.join is not None and settings.cluster.initial_members is not None:
+            raise self._origin.error(
+                ("cluster", "join"), "a node that joins learns of the members; leave initial_members out"
+            )
+        if settings.cluster.rejoin and not settings.cluster.join:
+            raise self._origin.error(("cluster", "rejoin"), "the node needs members to ask; set [cluster] join as well")
+        for address in settings.cluster.join or ():
+            self._address(("cluster", "join"), address)
+        listen = self._listen()
+        members = self._members(listen)
+        replicas = self._replicas(members)
+        limits = settings.limits
+        return NodeConfig(
+            name=settings.node.name,
+            data_dir=str(self._origin.path.parent.absolute() / settings.node.data_dir),
+            listen=listen,
+            cluster=settings.cluster.name,
+            partitions=settings.cluster.partitions,
+            raft_groups=self._raft_groups(),
+            leader_dc=self._leader_dc(members),
+            replicas=replicas,
+            members=members,
+            keyspaces=self._keyspaces(replicas, copies(replicas, members)),
+            engine=self._engine(),
+            repair_seconds=settings.repair.every_s,
+            repair_far_bytes_s=settings.repair.between_dcs,
+            gossip_seconds=settings.gossip.every_s,
+            tombstone_grace_seconds=settings.repair.tombstone_grace_s,
+            storage=EngineSettings(
+                sync=settings.durability.sync,
+                interval_ms=settings.durability.interval_ms,
+                memory_bytes=settings.storage.memory_budget,
+                compression=settings.storage.compression,
+                flush_age_s=settings.storage.flush_age_s,
+                compaction_bytes_s=settings.storage.compaction_rate,
+            ),
+            limits=Limits(value_bytes=limits.value_bytes, pending_ops=limits.pending_ops, siblings=limits.siblings),
+            insecure=settings.security.insecure,
+            keys=str(self._origin.path.parent.absolute() / settings.security.keys) if settings.security.keys else "",
+            faults_enabled=settings.faults.enabled,
+            join=tuple(settings.cluster.join or ()),
+            rejoin=settings.cluster.rejoin,
+            client_domain=settings.node.client_domain or "",
+        )
+
+    def _listen(self) -> Listen:
+        section = self._settings.listen
+        given = {"client": section.client, "peer": section.peer, "gossip": section.gossip, "http": section.http}
+        taken: dict[tuple[str, int], str] = {}
+        for key, address in given.items():
+            host, port = self._address(("listen", key), address)
+            if (host, port) in taken:
+                raise self._origin.error(
+                    ("listen", key), f"{address!r} is {taken[host, port]}'s too; give each its port"
+                )
+            taken[host, port] = key
+            security = self._settings.security
+            if not _is_loopback(host) and not (security.keys or security.insecure):
+                raise self._origin.error(
+                    ("listen", key),
+                    f"{address!r} is open to other machines in plain text; listen on 127.0.0.1, make keys "
+                    "(kvbus keygen) and name their folder in [security] keys, or say [security] insecure = true",
+                )
+        return Listen(**given)
+
+    def _members(self, listen: Listen) -> tuple[Member, ...]:
+        node = self._settings.node
+        entries = self._settings.cluster.initial_members
+        if entries is None:
+            return (
+                Member(
+                    name=node.name, client=self._reached(listen.client, "client"),
+                    peer=self._reached(listen.peer, "peer"), gossip=self._reached(listen.gossip, "gossip"),
+                    dc=node.dc or "dc1", rack=node.rack or "r1", weight=node.weight or 1.0,
+                ),
+            )  # fmt: skip
+        seen: dict[str, None] = {}
+        for number, entry in enumerate(entries):
+            for key in ("name", "client", "peer", "gossip"):
+                location, value = ("cluster", "initial_members", number, key), str(getattr(entry, key))
+                if key != "name":
+                    self._address(location, value)
+                if value in seen:
+                    raise self._origin.error(location, f"{value!r} stands there twice; give each member its own")
+                seen[value] = None
+        mine = next((entry for entry in entries if entry.name == node.name), None)
+        if mine is None:
+            raise self._origin.error(
+                ("cluster", "initial_members"),
+                f"[node] name {node.name!r} is not among {', '.join(entry.name for entry in entries)}; add it",
+            )
+        for key in ("dc", "rack", "weight"):
+            if getattr(node, key) not in (None, getattr(mine, key)):
+                raise self._origin.error(
+                    ("node", key),
+                    f"{getattr(node, key)!r} is not {getattr(mine, key)!r} as in initial_members; make them equal",
+                )
+        return tuple(Member(**entry.model_dump()) for entry in entries)
+
+    def _reached(self, address: str, key: str) -> str:
+        """Return the address at which others reach a node that they learn of by itself."""
+        host = self._settings.node.host
+        if host is not None:
+            return f"tcp://{f'[{host}]' if ':' in host else host}:{address.rpartition(':')[2]}"
+        if self._settings.cluster.join is not None and is_wildcard(address):
+            raise self._origin.error(
+                ("listen", key), f"{address!r} is no address that others can reach; name one in [node] host"
+            )
+        return address
+
+    def _replicas(self, members: tuple[Member, ...]) -> int | dict[str, int]:
+        cluster = self._settings.cluster
+        members = tuple(member for member in members if not member.witness)
+        if not members:
+            raise self._origin.error(("cluster", "initial_members"), "all are witnesses; somebody must hold the data")
+        if isinstance(cluster.replicas, dict):
+            places = sorted({member.dc for member in members})
+            if cluster.join is not None:
+                # Where the others lie the cluster knows, and whether this is a witness that comes back.
+                return cluster.replicas
+            for dc in cluster.replicas:
+                if dc not in places:
+                    problem = f"no member lies in {dc!r}, only in {', '.join(places)}; correct one or the other"
+                    raise self._origin.error(("cluster", "replicas"), problem)
+        try:
+            load_bounds(members, partitions=cluster.partitions, replicas=cluster.replicas)
+        except ValueError as error:
+            key = "partitions" if str(error).startswith("partitions") else "replicas"
+            raise self._origin.error(("cluster", key), str(error)) from None
+        return cluster.replicas
+
+    def _leader_dc(self, members: tuple[Member, ...]) -> str:
+        """Return where leaders are to be; a node that joins does not know the others' data centres yet."""
+        wanted, places = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
+        if wanted is not None and wanted not in places and self._settings.cluster.join is None:
+            problem = f"no member lies in {wanted!r}, only in {', '.join(places)}; correct one or the other"
+            raise self._origin.error(("cluster", "leader_dc"), problem)
+        return wanted or ""
+
+    def _raft_groups(self) -> int | None:
+        """Return the number of Raft groups; None for one a partition, which is the most, however that is written."""
+        groups = self._settings.cluster.raft_groups
+        if groups is None:
+            return None
+        if groups < 1 or groups & (groups - 1):
+            problem = f"{groups} groups cannot share the partitions evenly; take a power of two, such as 8"
+            raise self._origin.error(("cluster", "raft_groups"), problem)
+        return groups if groups < self._settings.cluster.partitions else None
+
+    def _keyspaces(self, replicas: int | dict[str, int], n: int) -> dict[str, Keyspace]:
+        asked = replicas if isinstance(replicas, int) else sum(replicas.values())
+        keyspaces: dict[str, Keyspace] = {}
+        numbers: dict[int, str] = {}
+        for name, section in self._settings.keyspaces.items():
+            self._check_mode(name, section.mode)
+            self._check_fit(name, section)
+            for key, size in (("r", section.r), ("w", section.w)):
+                if isinstance(size, int) and size > asked:
+                    problem = (
+                        f"{size} of N = {asked} replicas cannot answer; take 1 to {asked}, or raise [cluster] replicas"
+                    )
+                    raise self._origin.error(("keyspaces", name, key), problem)
+            twin = numbers.setdefault(space_of(name), name)
+            if twin != name:
+                problem = f"its name has the same hash as that of {twin!r}; rename one of the two"
+                raise self._origin.error(("keyspaces", name), problem)
+            keyspaces[name] = Keyspace(
+                name=name,
+                mode=section.mode,
+                n=n,
+                r=section.r or min(_TARGET, asked),
+                w=section.w or min(_TARGET, asked),
+                availability=section.availability,
+                conflicts=section.conflicts,
+            )
+        return keyspaces
+
+    def _check_fit(self, name: str, section: KeyspaceSection) -> None:
+        for key in NOT_IN_CP:
+            if section.mode == "cp" and key in section.model_fields_set:
+                problem = "a majority answers each read and write in mode cp, and there are no siblings; leave it out"
+                raise self._origin.error(("keyspaces", name, key), problem)
+
+    def _engine(self) -> str:
+        name = self._settings.storage.engine
+        try:
+            engine_plugin(name)
+        except ConfigError as error:
+            raise self._origin.error(("storage", "engine"), str(error)) from None
+        return name
+
+    def _check_mode(self, name: str, mode: str) -> None:
+        if mode not in _OWN_MODES:
+            try:
+                mode_plugin(mode)
+            except ConfigError as error:
+                raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
+
+    def _address(self, location: Location, address: str) -> tuple[str, int]:
+        """Return host and port; the HTTP address alone has no ``tcp://`` in front."""
+        scheme = "" if location[-1] == "http" else "tcp://"
+        match = _ADDRESS.fullmatch(address)
+        port = int(match["port"]) if match else 0
+        if match is None or (match["scheme"] or "") != scheme or not 1 <= port <= 65_535:
+            raise self._origin.error(location, f"{address!r} is no address; write {scheme}host:port")
+        return match["host"].strip("[]"), port
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,174 @@
+"""What one node must know at its start, as a value: what :mod:`kvbus.config.loader` makes of a file."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+
+from kvbus.config.schema import MemberEntry
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology import Member
+from kvbus.core.topology.document import Document
+from kvbus.errors import ConfigError
+from kvbus.ports.engine import EngineSettings
+from kvbus.ports.mode import Limits
+
+NOT_IN_CP = ("r", "w", "availability", "conflicts")
+"""Settings of a keyspace that are of no use in mode cp."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Listen:
+    """The addresses that this node binds: three ZeroMQ end points ``tcp://host:port`` and ``host:port`` for HTTP."""
+
+    client: str
+    peer: str
+    gossip: str
+    http: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NodeConfig:
+    """Everything that one node must know at its start.
+
+    ``members`` holds all initial members, this one included; ``replicas`` is N, or N in each data centre.
+    ``raft_groups`` is None where each partition has a Raft group of its own.
+    ``data_dir`` is a path that is only looked at when the node starts.
+    """
+
+    name: str
+    data_dir: str
+    listen: Listen
+    cluster: str
+    partitions: int
+    replicas: int | Mapping[str, int]
+    members: tuple[Member, ...]
+    keyspaces: Mapping[str, Keyspace]
+    raft_groups: int | None = None
+    leader_dc: str = ""
+    """The data centre whose nodes lead CP keyspaces while they can; empty: all alike."""
+    engine: str = "lsm"
+    storage: EngineSettings = field(default_factory=EngineSettings)
+    repair_seconds: float = 10.0
+    repair_far_bytes_s: int = 0
+    gossip_seconds: float = 1.0
+    tombstone_grace_seconds: float = 600.0
+    limits: Limits = field(default_factory=Limits)
+    insecure: bool = False
+    keys: str = ""
+    """The folder with the cluster's keys; empty where everybody may connect."""
+    faults_enabled: bool = False
+    join: tuple[str, ...] = ()
+    """Client addresses of members that a new node asks to be taken in by."""
+    rejoin: bool = False
+    """Whether a node that the cluster has removed empties its data directory at startup and joins as a new member."""
+    client_domain: str = ""
+    """The DNS domain that this node appends to the members' host names when it reports them to clients."""
+    configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
+    """The keyspaces of the file, where the cluster has decided on more since, or on other settings."""
+    founders: tuple[Member, ...] = ()
+    """The cluster's first members, where these are not ``members``."""
+
+    def under(self, document: Document) -> NodeConfig:
+        """Return this configuration with what the cluster has decided since it was written.
+
+        Raises:
+            ConfigError: the node is no member any more.
+        """
+        if document.named(self.name) is None:
+            raise ConfigError(
+                f"{self.name} has left cluster {self.cluster}; to use it again, give it an empty data directory and "
+                'name members to ask: [cluster] join = ["tcp://HOST:PORT"]'
+            )
+        return replace(
+            self,
+            members=tuple(document.entries[node].member for node in document.living()),
+            founders=document.founders,
+            configured=self.keyspaces,
+            keyspaces={**self.keyspaces, **{keyspace.name: keyspace for keyspace in document.keyspaces}},
+            partitions=len(document.owners),
+            raft_groups=document.raft_groups,
+            replicas=document.replicas,
+        )
+
+    def agreement(self) -> str:
+        """Return the digest (SHA-256, hex) of what all members must agree on.
+
+        These are the first members, partitions, replicas, Raft groups, and the keyspaces' names and modes.
+        """
+        founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
+        agreed = {
+            "members": sorted(
+                [m.name, m.client, m.peer, m.gossip, m.dc, m.rack, m.weight, *["witness"] * m.witness] for m in founders
+            ),
+            "partitions": self.partitions,
+            "replicas": self.replicas if isinstance(self.replicas, int) else dict(self.replicas),
+            "keyspaces": sorted([keyspace.name, keyspace.mode] for keyspace in keyspaces.values()),
+            **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
+        }
+        return sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()
+
+    def effective(self) -> dict[str, object]:
+        """Return the configuration in the file's own sections and keys, defaults filled in."""
+        me = next(member for member in self.members if member.name == self.name)
+        listen, limits = self.listen, self.limits
+        host = me.client.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+        return {
+            "node": {
+                "name": self.name, "data_dir": self.data_dir, "dc": me.dc, "rack": me.rack, "weight": me.weight,
+                **({"host": host} if self.join else {}),
+                **({"client_domain": self.client_domain} if self.client_domain else {}),
+            },
+            "listen": {
+                "client": listen.client, "peer": listen.peer, "gossip": listen.gossip, "http": listen.http,
+            },
+            "cluster": {
+                "name": self.cluster,
+                "partitions": self.partitions,
+                "raft_groups": self.raft_groups or self.partitions,
+                "replicas": self.replicas if isinstance(self.replicas, int) else dict(self.replicas),
+                **({"leader_dc": self.leader_dc} if self.leader_dc else {}),
+                **({"join": list(self.join)} if self.join else {"initial_members": list(map(_entry, self.members))}),
+                **({"rejoin": True} if self.rejoin else {}),
+            },
+            "keyspaces": {
+                name: {
+                    "mode": space.mode,
+                    **({key: getattr(space, key) for key in NOT_IN_CP} if space.mode != "cp" else {}),
+                }
+                for name, space in self.keyspaces.items()
+            },
+            "durability": {"sync": self.storage.sync, "interval_ms": self.storage.interval_ms},
+            "storage": {
+                "engine": self.engine,
+                "memory_budget": self.storage.memory_bytes,
+                "compression": self.storage.compression,
+                "flush_age_s": self.storage.flush_age_s,
+                "compaction_rate": self.storage.compaction_bytes_s,
+            },
+            "gossip": {"every_s": self.gossip_seconds},
+            "repair": {
+                "every_s": self.repair_seconds, "tombstone_grace_s": self.tombstone_grace_seconds,
+                "between_dcs": self.repair_far_bytes_s,
+            },
+            "limits": {
+                "value_bytes": limits.value_bytes, "pending_ops": limits.pending_ops, "siblings": limits.siblings,
+            },
+            "security": {"keys": self.keys, "insecure": self.insecure},
+            "faults": {"enabled": self.faults_enabled},
+        }  # fmt: skip
+
+
+def copies(replicas: int | Mapping[str, int], members: Sequence[Member]) -> int:
+    """Return how many copies of each key there are: a member holds at most one."""
+    holders = [member for member in members if not member.witness]
+    if isinstance(replicas, int):
+        return min(replicas, len(holders))
+    return sum(min(count, sum(member.dc == dc for member in holders)) for dc, count in replicas.items())
+
+
+def _entry(member: Member) -> dict[str, object]:
+    names = [name for name in MemberEntry.model_fields if name != "witness" or member.witness]
+    return {name: getattr(member, name) for name in names}

@@ -1,0 +1,115 @@
+"""Warnings about settings of the configuration file that the stored topology overrides.
+
+A difference alone is not a mistake: ``kvbus weight`` and ``kvbus keyspace set`` change the topology and leave the files
+as they are. A node therefore records the value that its file had before such a change, and warns only if the file has
+been edited to a value that is not in effect.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from kvbus.config.node_config import NOT_IN_CP, NodeConfig
+from kvbus.config.schema import ClusterSection
+from kvbus.core.topology import Member
+from kvbus.core.topology.document import Document
+
+_FIXED = "it cannot be changed; restore it, or copy the data into a new cluster with kvbus dump and kvbus load"
+_ADDRESSES = ("client", "peer", "gossip")
+
+
+class _Setting(NamedTuple):
+    """A setting with its value in the file and in effect. ``original`` is assumed where no value is recorded."""
+
+    name: str
+    in_file: object
+    in_effect: object
+    original: object
+    advice: str
+
+
+def ignored_settings(
+    config: NodeConfig, document: Document, recorded: Mapping[str, str]
+) -> tuple[list[str], dict[str, str]]:
+    """Return a warning for each edited setting that has no effect, and the values to record for the next start.
+
+    Args:
+        config: The configuration as the file has it.
+        document: The stored topology.
+        recorded: The values that the previous start returned.
+    """
+    warnings: list[str] = []
+    to_record: dict[str, str] = {}
+    for setting in (*_cluster(config, document), *_members(config, document), *_keyspaces(config, document)):
+        in_file, in_effect = _text(setting.in_file), _text(setting.in_effect)
+        original = recorded.get(setting.name, _text(setting.original))
+        if in_file not in (in_effect, original):
+            warnings.append(
+                f"{setting.name} = {in_file} is ignored, because the cluster uses {in_effect}; {setting.advice}"
+            )
+        to_record[setting.name] = in_file if in_file == in_effect else original
+    return [*warnings, *_membership(config, document)], to_record
+
+
+def _cluster(config: NodeConfig, document: Document) -> Iterator[_Setting]:
+    defaults = ClusterSection()
+    in_effect = {"partitions": len(document.owners), "replicas": document.replicas, "raft_groups": document.raft_groups}
+    for key, value in in_effect.items():
+        # A node that joins may omit these settings.
+        original = getattr(defaults, key) if config.join else value
+        yield _Setting(f"[cluster] {key}", getattr(config, key), value, original, _FIXED)
+
+
+def _members(config: NodeConfig, document: Document) -> Iterator[_Setting]:
+    founders = {member.name: member for member in document.founders}
+    for member in config.members:
+        node = document.named(member.name)
+        if node is None:
+            continue
+        original = member if config.join else founders.get(member.name, member)
+        section = "[node]" if config.join else f"[cluster] initial_members: {member.name}'s"
+        for key, advice in _member_advice(member, config).items():
+            in_effect = getattr(document.entries[node].member, key)
+            yield _Setting(f"{section} {key}", getattr(member, key), in_effect, getattr(original, key), advice)
+
+
+def _member_advice(member: Member, config: NodeConfig) -> dict[str, str]:
+    """Return how to change each setting of a member that the topology can override."""
+    move = f"restore it, or decommission {member.name} with kvbus leave and let it join again with the new value"
+    advice = {"weight": f"run kvbus weight {member.name} {member.weight:g}", "dc": move, "rack": move}
+    if not config.join:
+        advice["witness"] = _FIXED
+    # A node announces its own new addresses when it starts.
+    if member.name != config.name:
+        advice |= dict.fromkeys(_ADDRESSES, f"change it in the file of {member.name} and restart that node")
+    return advice
+
+
+def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
+    stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
+    for name, keyspace in config.keyspaces.items():
+        for key in NOT_IN_CP if keyspace.mode != "cp" else ():
+            value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
+            advice = f"run kvbus keyspace set {name} --{key} {value}"
+            yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice)
+
+
+def _membership(config: NodeConfig, document: Document) -> Iterator[str]:
+    """Warn about names that were added to ``initial_members`` or removed from it."""
+    if config.join:
+        return
+    known, listed = {entry.member.name for entry in document.entries}, [member.name for member in config.members]
+    for name in listed:
+        if name not in known:
+            yield f"[cluster] initial_members lists {name}, which is not a member; start {name} with [cluster] join"
+    # The founders are the first entries. A later entry may reuse the name of one that has left.
+    for entry in document.entries[: len(document.founders)]:
+        if not entry.is_gone and (name := entry.member.name) not in listed:
+            yield f"[cluster] initial_members omits {name}, which is still a member; run kvbus leave {name}"
+
+
+def _text(value: object) -> str:
+    """Return a value as JSON. Only ``raft_groups`` can be None."""
+    return "one per partition" if value is None else json.dumps(value, sort_keys=True, default=dict)

@@ -1,0 +1,101 @@
+"""What a configuration that is right may still not mean: told by ``kvbus check-config`` and when a node starts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from ipaddress import ip_address
+
+from kvbus.config.loader import NodeConfig, copies
+from kvbus.config.schema import ClusterSection
+from kvbus.core.membership.addresses import is_wildcard
+
+_PURPOSES = ("client", "peer", "gossip")
+
+
+def config_warnings(config: NodeConfig) -> list[str]:
+    """Return one line for each setting that is hardly meant as it is."""
+    return [
+        *_unusable_addresses(config),
+        *address_warnings(config),
+        *_replicas(config),
+        *_empty_sites(config),
+        *_lost_sites(config),
+    ]
+
+
+def address_warnings(config: NodeConfig) -> list[str]:
+    """Return where this node listens elsewhere than its own entry in ``initial_members`` sends the others."""
+    me = next(member for member in config.members if member.name == config.name)
+    pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PURPOSES]
+    return [
+        f"{me.name} listens at [listen] {key} = {listens!r}, and initial_members sends others to {told!r}; "
+        "make them equal, unless that is forwarded here"
+        for key, listens, told in pairs
+        if not is_wildcard(told) and _differ(listens, told)
+    ]
+
+
+def _unusable_addresses(config: NodeConfig) -> list[str]:
+    """Return the addresses in ``initial_members`` that lead nowhere; one node alone has nobody to lead there."""
+    addresses = [(member.name, key, str(getattr(member, key))) for member in config.members for key in _PURPOSES]
+    return [
+        f"initial_members sends others to {address!r} for {name}'s {key} port, where one can only listen; "
+        "write an address at which they reach it"
+        for name, key, address in addresses
+        if len(config.members) > 1 and is_wildcard(address)
+    ]
+
+
+def _differ(listens: str, told: str) -> bool:
+    """Say whether what arrives at ``told`` cannot arrive at ``listens`` by itself, as far as no name is in them."""
+    (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, told))
+    if port != told_port:
+        return True
+    return not is_wildcard(listens) and _is_numeric(host) and _is_numeric(told_host) and host != told_host
+
+
+def _is_numeric(host: str) -> bool:
+    try:
+        ip_address(host.removeprefix("tcp://").strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
+def _replicas(config: NodeConfig) -> list[str]:
+    asked = config.replicas if isinstance(config.replicas, int) else sum(config.replicas.values())
+    there, members = copies(config.replicas, config.members), len(config.members)
+    # One node alone, as most begin, is not to be told of a setting that nobody has made.
+    if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):
+        return []
+    return [
+        f"[cluster] replicas asks for {asked} copies of each key, and there are members for {there}; "
+        "add members, or ask for fewer"
+    ]
+
+
+def _empty_sites(config: NodeConfig) -> list[str]:
+    """Return the data centres with members that are to hold nothing."""
+    if isinstance(config.replicas, int):
+        return []
+    empty = sorted({member.dc for member in config.members if not member.witness} - config.replicas.keys())
+    return [
+        f"[cluster] replicas names no copies for {dc}: members there hold no data; add {dc} to it, if they are to"
+        for dc in empty
+    ]
+
+
+def _lost_sites(config: NodeConfig) -> list[str]:
+    """Return what CP keyspaces lose with a data centre without which there is no majority."""
+    named = sorted(name for name, keyspace in config.keyspaces.items() if keyspace.mode == "cp")
+    if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:
+        return []
+    votes = Counter(config.replicas) + Counter(member.dc for member in config.members if member.witness)
+    needed = sorted(dc for dc, share in votes.items() if 2 * share >= votes.total())
+    if not needed:
+        return []
+    way_out = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can decide"
+    return [
+        f"without {' or without '.join(needed)} no majority is left for the CP keyspace{'s' * (len(named) > 1)} "
+        f"{', '.join(named)}: reads and writes there are refused until it is back{way_out}"
+    ]

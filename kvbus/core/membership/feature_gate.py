@@ -1,0 +1,66 @@
+"""Refuses operations and keyspace settings that another member does not support."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from kvbus.core.links import Links
+from kvbus.core.membership.features import FEATURES
+from kvbus.core.topology import Topology
+from kvbus.core.topology.document import Document
+from kvbus.errors import Unsupported
+
+
+class FeatureGate:
+    """Compares this version's features with those that its peers have announced.
+
+    Args:
+        topology: The node's topology, which is updated in place.
+        links: The node's links.
+        announced: The features in each peer's latest accepted hello, by name. The handshake updates it in place.
+    """
+
+    def __init__(self, topology: Topology, links: Links, announced: Mapping[str, Collection[str]]) -> None:
+        self._topology = topology
+        self._links = links
+        self._announced = announced
+
+    def refused_operations(self) -> dict[str, str]:
+        """Return the reason for each kind of operation that a connected member does not support.
+
+        Members that are down do not count. They are sent no requests, and they must not make an operation unavailable.
+        """
+        connected, _ = self._peers(self._topology.state)
+        return {
+            operation: f"{operation} is not supported by {', '.join(outdated)}; upgrade kvbus there, then retry"
+            for name, feature in FEATURES.items()
+            if (outdated := self._lacking(name, connected))
+            for operation in feature.operations
+        }
+
+    def require(self, feature: str, document: Document) -> None:
+        """Check that every member of ``document`` is connected and supports ``feature``.
+
+        Raises:
+            Unsupported: a member does not support it, or is not connected and might not support it.
+        """
+        connected, down = self._peers(document)
+        fixes: list[str] = []
+        if outdated := self._lacking(feature, connected):
+            fixes.append(f"upgrade kvbus on {', '.join(outdated)}")
+        if down:
+            fixes.append(f"start, reconnect or force-remove {', '.join(down)}")
+        if fixes:
+            raise Unsupported(f"all members must be connected and support the feature {feature}; {'; '.join(fixes)}")
+
+    def _peers(self, document: Document) -> tuple[list[str], list[str]]:
+        """Return the names of the other members that are connected, and of those that are not."""
+        connected: list[str] = []
+        down: list[str] = []
+        for node in document.living():
+            if node != self._links.me:
+                (connected if self._links.reachable() >> node & 1 else down).append(document.entries[node].member.name)
+        return connected, down
+
+    def _lacking(self, feature: str, names: list[str]) -> list[str]:
+        return [name for name in names if feature not in self._announced.get(name, ())]

@@ -1,0 +1,1 @@
+"""Per-key ordering of a client's operations, and detection of duplicate forwarded requests."""

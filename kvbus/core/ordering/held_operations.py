@@ -1,0 +1,168 @@
+"""Operations of clients that came while an earlier one of the same client on the same key had no answer.
+
+They begin when it has one, so that a mode never has to put them in order: not while it waits for a quorum, forwards to
+another node or looks for a leader. Neighbours in the queue go together if they are of one kind and ask for the same.
+Source: PROTOCOL.md, "Order".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil, inf
+
+from kvbus.core.ordering.per_key_order import KeyOrder
+from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
+from kvbus.core.tick import Effects
+from kvbus.errors import Overloaded
+
+_MOST_CLIENTS = 1024
+"""From here on those are forgotten that have nothing under way."""
+_TOGETHER_OPERATIONS, _TOGETHER_BYTES = 256, 64 << 10
+"""On one key: all that may begin in a step has to fit into a frame to a peer."""
+_LOOK_SECONDS = 0.01
+_WAIT_SHARE = 0.75
+"""An operation that has waited for this part of its deadline is not begun any more: it would end in a timeout."""
+_STEPS_OF_DEADLINE = 16
+"""Waiting is counted in these, so that operations still share columns."""
+_RETRY_AFTER_MS = 20
+
+Order = KeyOrder[RequestColumns]
+
+
+class HeldOperations:
+    """What each client has under way, and what waits for it; ``most`` operations may wait.
+
+    The intake tells what comes, the node what is answered.
+    """
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._orders: dict[tuple[object, str], Order] = {}
+        # When each of those that wait came; what has come since the last step has no time yet.
+        self._since: dict[RequestColumns, float] = {}
+        self._fresh: list[RequestColumns] = []
+        self._look_at = inf
+
+    def admits(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
+        """Say whether all of ``call`` may begin at once; then it is under way. Else :meth:`hold` takes it apart."""
+        client = (call.origin[0], keyspace)
+        order = self._orders.get(client)
+        if order is None:
+            if len(self._orders) >= _MOST_CLIENTS:
+                self._orders = {name: each for name, each in self._orders.items() if each.open}
+            order = self._orders[client] = KeyOrder()
+        call.order = order
+        under_way = order.open
+        if not under_way or under_way.keys().isdisjoint(keys):
+            if len(keys) == 1:
+                under_way[keys[0]] = call.kind
+                call.keys = keys
+                return True
+            fresh = dict.fromkeys(keys, call.kind)
+            call.keys = keys if len(fresh) == len(keys) else list(fresh)
+            if under_way:
+                under_way.update(fresh)
+            else:
+                order.open = fresh
+            return True
+        if len(self._fresh) + len(self._since) >= self._most:
+            raise Overloaded(
+                "too many operations wait for earlier ones on the same keys; await some before sending more",
+                details={"retry_after_ms": _RETRY_AFTER_MS},
+            )
+        return False
+
+    def hold(self, columns: RequestColumns) -> RequestColumns:
+        """Have those operations of one call wait whose turn has not come; return the others."""
+        call = columns.calls[0]
+        assert call.order is not None
+        call.is_divided = True
+        places: dict[bytes, list[int]] = {}
+        for index, key in enumerate(columns.keys):
+            places.setdefault(key, []).append(index)
+        begun: list[bytes] = []
+        for key, indices in places.items():
+            if call.order.admits(key, columns.kind):
+                begun.append(key)
+            else:
+                part = columns.select(indices)
+                call.order.wait(key, part)
+                self._fresh.append(part)
+        call.keys = begun
+        return columns.select(sorted(index for key in begun for index in places[key]))
+
+    def look(self, now: float, out: Effects) -> None:
+        """Refuse what has waited too long to be begun."""
+        if self._fresh:
+            self._since.update(dict.fromkeys(self._fresh, now))
+            self._look_at = min(self._look_at, *(_give_up_at(part, now) for part in self._fresh))
+            self._fresh = []
+        if now >= self._look_at:
+            for part, since in list(self._since.items()):
+                if now >= _give_up_at(part, since):
+                    self._refuse(part, out)
+            earliest = min((_give_up_at(part, since) for part, since in self._since.items()), default=inf)
+            self._look_at = max(earliest, now + _LOOK_SECONDS)
+        if self._since:
+            out.wake(self._look_at)
+
+    def next(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
+        """Return the operations whose turn has come with these answers."""
+        found: dict[tuple[str, str, Options], RequestColumns] = {}
+        alone: list[RequestColumns] = []
+        for call in answered:
+            order = call.order
+            if order is None:
+                continue
+            call.order = None
+            for key in order.ended(call.keys):
+                for part in self._begin(order, key, now):
+                    if part.options.explain:
+                        alone.append(part)
+                        continue
+                    shared = (part.kind, part.keyspace, part.options)
+                    if shared in found:
+                        found[shared].extend(part)
+                    else:
+                        found[shared] = part
+        return [*found.values(), *alone]
+
+    def _begin(self, order: Order, key: bytes, now: float) -> list[RequestColumns]:
+        """Take what waits first on ``key``, and what can go with it."""
+        begun: list[RequestColumns] = []
+        size = 0
+        while (part := order.next(key)) is not None and len(begun) < _TOGETHER_OPERATIONS and size < _TOGETHER_BYTES:
+            options = _less_the_wait(part.options, now - self._since.get(part, now))
+            if begun and (part.kind != begun[0].kind or (part.kind != "get" and options != begun[0].options)):
+                break
+            order.begin(key)
+            self._since.pop(part, None)
+            part.options = options
+            part.calls[0].keys = [*part.calls[0].keys, key]
+            size += sum(map(len, filter(None, part.values)))
+            begun.append(part)
+        return begun
+
+    def _refuse(self, part: RequestColumns, out: Effects) -> None:
+        del self._since[part]
+        call = part.calls[0]
+        assert call.order is not None
+        call.order.withdraw(part.keys[0], part)
+        error = Overloaded(
+            "an earlier operation on the same key had no answer before this one's time was over; nothing was done",
+            details={"retry_after_ms": _RETRY_AFTER_MS},
+        )
+        # Each slot has to be told; the last one completes the call, if nothing else of it is open.
+        if [call.refuse(slot, error) for slot in part.slots][-1]:
+            out.reply(call)
+
+
+def _give_up_at(part: RequestColumns, since: float) -> float:
+    return since + part.options.deadline_ms * (_WAIT_SHARE / 1000)
+
+
+def _less_the_wait(options: Options, seconds: float) -> Options:
+    """Leave an operation the time that its wait has left it, so that it ends when it would have ended without one."""
+    step_ms = options.deadline_ms / _STEPS_OF_DEADLINE
+    left_ms = options.deadline_ms - ceil(seconds * 1000 / DEADLINE_SHARE / step_ms) * step_ms
+    return options._replace(deadline_ms=max(1, int(left_ms)))

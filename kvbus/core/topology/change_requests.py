@@ -1,0 +1,189 @@
+"""What clients may wish to have changed, read from their requests: each becomes a function of documents."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Links
+from kvbus.core.membership.feature_gate import FeatureGate
+from kvbus.core.membership.features import gated_settings
+from kvbus.core.quorum import LEVELS
+from kvbus.core.topology import changes
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.member import Member
+from kvbus.errors import BadRequest, NoQuorum, Unsupported
+
+MEMBER_OPERATIONS = ("admin.join", "admin.leave", "admin.weigh", "admin.keyspace")
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_MODES = ("ap", "cp")
+_AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
+_MOST_REPLICAS, _MOST_WEIGHT = 255, 1e9
+
+Wish = Callable[[Document], Document]
+
+
+class Wishes:
+    """``keyspaces`` are those that this node serves by now, ``links`` tell which members run.
+
+    ``cluster``, ``leader_dc`` and the ``configured`` keyspaces are those of its file: who joins needs the same.
+    """
+
+    def __init__(
+        self,
+        keyspaces: Mapping[str, Keyspace],
+        links: Links,
+        *,
+        gate: FeatureGate,
+        cluster: str,
+        leader_dc: str,
+        configured: Mapping[str, Keyspace],
+    ) -> None:
+        self._cluster, self._leader_dc = cluster, leader_dc
+        self._modes = {name: keyspace.mode for name, keyspace in configured.items()}
+        self._keyspaces = keyspaces
+        self._links = links
+        self._gate = gate
+
+    def read(self, op: str, fields: Mapping[str, object]) -> Wish:
+        """Return the requested change as a function of the document that it will change.
+
+        This node's document may be out of date, and other changes may be decided first. Every check that depends on
+        members or keyspaces therefore belongs in the returned function, which raises ``BadRequest`` itself.
+
+        Raises:
+            BadRequest: a field is missing or invalid.
+        """
+        name = _text(fields, "name")
+        if op == "admin.keyspace":
+            return partial(self._open, name, fields)
+        if op == "admin.join":
+            self._refuse_stranger(fields)
+            client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
+            dc, rack = _text(fields, "dc", "dc1"), _text(fields, "rack", "r1")
+            member = Member(
+                name=name, client=client, peer=peer, gossip=gossip, dc=dc, rack=rack, weight=_weight(fields)
+            )
+            return partial(self._join, member, _text(fields, "voter"), _features(fields))
+        if op == "admin.weigh":
+            return partial(changes.weighed, name=name, weight=_weight(fields))
+        return partial(changes.lost if fields.get("lost") is True else changes.leaving, name=name)
+
+    def with_served_modes(self, document: Document) -> Document:
+        """Return ``document`` with mode cp for every keyspace that this node serves in that mode."""
+        return changes.with_cp_modes(document, {name: each.mode for name, each in self._keyspaces.items()})
+
+    def restore_modes(self, document: Document) -> Document:
+        """Return the next document if ``document`` has turned a CP keyspace into an AP one, and otherwise itself."""
+        restored = self.with_served_modes(document)
+        return document if restored is document else restored.next()
+
+    def _refuse_stranger(self, fields: Mapping[str, object]) -> None:
+        """Keep out a node whose file differs from the members': most of these they would refuse a link."""
+        if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
+            raise BadRequest(f"this is cluster {self._cluster!r}, not {cluster[:64]!r}; correct [cluster] name or join")
+        if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
+            fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "leave leader_dc out"
+            raise BadRequest(f"it would hand leaderships to other nodes than the members do; {fix}")
+        if fields.get("keyspaces", self._modes) != self._modes:
+            sections = ", ".join(f'[keyspaces.{name}] mode = "{mode}"' for name, mode in self._modes.items())
+            raise BadRequest(f"the members' files have other keyspaces; write these and no others: {sections}")
+
+    def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
+        if missing := [feature for feature in document.features if feature not in features]:
+            raise Unsupported(
+                f"the cluster uses features that {member.name} lacks ({', '.join(missing)}); upgrade kvbus there"
+            )
+        node = document.named(member.name)
+        if node is not None and self._links.reachable() >> node & 1:
+            known = document.entries[node]
+            addresses = [(each.client, each.peer, each.gossip) for each in (known.member, member)]
+            if known.voter != voter or addresses[0] != addresses[1]:
+                raise BadRequest(f"{member.name!r} is a member that is running; give the new node another name")
+        return changes.joined(document, member, voter)
+
+    def _open(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
+        """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
+        keyspaces = {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
+        known = keyspaces.get(name)
+        mode = _one_of(_MODES, fields, "mode", "ap" if known is None else known.mode)
+        if known is not None and known.mode != mode:
+            raise BadRequest(f"{name} has mode {known.mode} for good; copy its data with kvbus dump and load")
+        if _NAME.fullmatch(name) is None:
+            raise BadRequest(f"{name[:64]!r} is no name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+        base = known or Keyspace(name=name, mode=mode)
+        if twin := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
+            raise BadRequest(f"{name} has the same hash as {twin.name}; choose another name")
+        if mode == "cp" and (wrong := [key for key in ("r", "w", "availability", "conflicts") if key in fields]):
+            raise BadRequest(f"a majority answers in mode cp, and there are no siblings; leave out {', '.join(wrong)}")
+        keyspace = Keyspace(
+            name=name,
+            mode=mode,
+            r=_replicas(fields, "r", base.r),
+            w=_replicas(fields, "w", base.w),
+            availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
+            conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
+        )
+        if mode == "cp" and all(each.mode != "cp" for each in keyspaces.values()):
+            self._require_raft_members(document)
+        gated: dict[str, Any] = {
+            key: _one_of(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
+        }
+        after = changes.opened(document, replace(keyspace, **gated))
+        for feature in after.features:
+            if feature not in document.features:
+                self._gate.require(feature, document)
+        return after
+
+    def _require_raft_members(self, document: Document) -> None:
+        """Refuse to create the Raft groups while a member is down, because their first election needs every replica."""
+        owners = {node for row in document.owners for node in row}
+        required = [node for node in document.living() if node in owners or document.entries[node].member.witness]
+        absent = [document.entries[node].member.name for node in required if not self._links.reachable() >> node & 1]
+        if absent:
+            raise NoQuorum(
+                f"the first CP keyspace needs all members, and {', '.join(absent)} cannot be reached; start or "
+                "force-remove them, then try again; nothing was changed",
+                details={"required": len(required), "alive": len(required) - len(absent)},
+            )
+
+
+def _text(fields: Mapping[str, object], name: str, absent: str | None = None) -> str:
+    found = fields.get(name, absent)
+    if type(found) is not str or not found:
+        raise BadRequest(f"{name} must be text")
+    return found
+
+
+def _one_of(known: Collection[str], fields: Mapping[str, object], name: str, absent: str) -> str:
+    found = _text(fields, name, absent)
+    if found not in known:
+        raise BadRequest(f"{name} must be one of {', '.join(known)}, not {found[:64]!r}")
+    return found
+
+
+def _replicas(fields: Mapping[str, object], name: str, absent: int | str) -> int | str:
+    found = fields.get(name, absent)
+    if isinstance(found, str) and found in LEVELS:
+        return found
+    if type(found) is not int or not 1 <= found <= _MOST_REPLICAS:
+        raise BadRequest(f"{name} must be a number from 1 to {_MOST_REPLICAS}, or one of {', '.join(LEVELS)}")
+    return found
+
+
+def _weight(fields: Mapping[str, object]) -> float:
+    found = fields.get("weight", 1.0)
+    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MOST_WEIGHT:
+        raise BadRequest("weight must be a positive number")
+    return float(found)
+
+
+def _features(fields: Mapping[str, object]) -> list[object]:
+    found = fields.get("features", [])
+    if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
+        raise BadRequest("features must be an array of text")
+    return cast("list[object]", found)

@@ -1,0 +1,231 @@
+"""Requests of clients that watch keys: what there is, and then, as soon as there is any, what has changed.
+
+A client asks again and again. It gets names only, and reads them where it got them: so it learns the newest state, and
+what it was told late or twice does no harm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from itertools import count
+from math import inf
+from struct import pack
+from typing import cast
+
+from kvbus.core.change_log import ChangeLog
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.types import NodeIndex
+from kvbus.core.watch.waiting import EngineHeads, WaitingWatches, Watch, partition_mask
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    NoQuorum,
+    ReadOnly,
+    ShuttingDown,
+    StaleEpoch,
+    UnknownKeyspace,
+    Unsupported,
+)
+from kvbus.ports.engine import Engine
+
+WATCH = "watch"
+_MOVED = "some of these partitions have no copy here; ask for the topology, and an owner"
+_NO_LEADER = "this node knows no leader of some partitions, and may not hear of changes; ask another one"
+_PAGE_KEYS = 1000
+_LOOK_SECONDS = 2.0
+"""So often it is looked whether partitions have a leader; without one at two looks, whoever waits is sent elsewhere."""
+_FORGET_SECONDS = 60.0
+"""After so long without a watching client changes are not noted any more."""
+
+
+class Watches:
+    """All watching clients of one node.
+
+    ``operations`` has those of each mode; ``leaders`` tells which partitions of a keyspace have a leader, None where
+    none need one.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: NodeIndex,
+        incarnation: int,
+        topology: Topology,
+        keyspaces: Mapping[str, Keyspace],
+        operations: Mapping[str, Container[str]],
+        engine: Engine,
+        changes: ChangeLog,
+        leaders: Callable[[Keyspace], Collection[int] | None],
+    ) -> None:
+        self._me, self._incarnation = me, incarnation
+        self._topology = topology
+        self._keyspaces = keyspaces
+        self._operations = operations
+        self._engine = engine
+        self._changes = changes
+        self._leaders = leaders
+        self._waiting = WaitingWatches()
+        self._ids = count()
+        # No change up to this number concerns a waiting watch.
+        self._looked_at: int = 0
+        self._look_at = 0.0
+        self._forget_at = self.due = inf
+        """``due``: when somebody has waited long enough, or is to be looked after."""
+
+    def ask(self, request: NodeRequest, lacks_data: bool, now: float, out: Effects) -> list[ScanRequest]:
+        """Answer a request, or have it wait; return the scan that answers it, if one does.
+
+        A client that begins gets all keys that a read would find: this node's own copy may be behind.
+
+        Raises:
+            ClientError: The request is invalid, this node cannot serve it, or too many watches wait.
+        """
+        fields = request.fields
+        keyspace = self._keyspaces.get(cast("str", fields.get("ks", DEFAULT_KEYSPACE)))
+        if keyspace is None:
+            raise UnknownKeyspace(f"no such keyspace; there are: {', '.join(self._keyspaces)}")
+        if WATCH not in self._operations[keyspace.mode]:
+            raise Unsupported(f"keyspaces of mode {keyspace.mode} cannot be watched")
+        if lacks_data:
+            raise NoQuorum("this node lacks data that it should have, and is being filled; ask another one")
+        partitions = self._partitions(keyspace, fields.get("partitions"))
+        prefix = cast("bytes", fields.get("prefix", b""))
+        self._changes.switch(True)
+        self._forget_at = now + _FORGET_SECONDS
+        position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
+        if position is None:
+            return [
+                ScanRequest(
+                    request.call,
+                    keyspace.name,
+                    Options(deadline_ms=deadline_ms),
+                    prefix,
+                    _PAGE_KEYS,
+                    cast("bytes | None", fields.get("cursor") or None),
+                    partitions=partitions,
+                    beside={"position": self._position(self._changes.last), "partitions": partitions},
+                )
+            ]
+        longest = deadline_ms * DEADLINE_SHARE
+        seconds = min(cast("int", fields.get("wait_ms", longest)), longest) / 1000
+        heads = EngineHeads.of(keyspace, partitions)
+        number = self._number(cast("bytes", position))
+        watch = Watch(next(self._ids), request.call, keyspace, heads, prefix, number, now + seconds)
+        if not self._answer(watch, now, out):
+            self._waiting.add(watch)
+            self.due = min(self.due, watch.until)
+        return []
+
+    def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
+        """Answer those for whom there is something, or who have waited for long."""
+        if not self._waiting and self._forget_at == inf:
+            return
+        waiting = self._waiting
+        for client in tick.disconnected:
+            waiting.remove_client(client)
+        if tick.is_renewed:
+            self._fail_moved(out)
+        if waiting and tick.now >= self._look_at:
+            self._look_at = tick.now + _LOOK_SECONDS
+            self._fail_leaderless(out)
+        if waiting and (refusal := self._refusal(is_stopping)):
+            for watch in waiting.all():
+                self._fail(watch, refusal, out)
+        if waiting and self._changes.last != self._looked_at:
+            changed = self._changes.keys_after(self._looked_at)
+            for watch in waiting.all() if changed is None else waiting.matching(changed):
+                self._wake(watch, tick.now, out)
+        self._looked_at = self._changes.last
+        while (earliest := waiting.next_to_time_out()) is not None and earliest.until <= tick.now:
+            self._wake(earliest, tick.now, out)
+        self.due = self._forget_at if earliest is None else earliest.until
+        if waiting.in_cp:
+            self.due = min(self.due, self._look_at)
+        if tick.now >= self._forget_at and not self._waiting:
+            self._changes.switch(False)
+            self._forget_at = self.due = inf
+        if self.due < inf:
+            out.wake(self.due)
+
+    def _refusal(self, is_stopping: bool) -> ClientError | None:
+        """Return why this node does not learn of all changes, if it does not."""
+        if is_stopping:
+            return ShuttingDown("the node is stopping, or the others do not take it in; ask another one")
+        if self._engine.read_only:
+            return ReadOnly("the node's disk is full, so it does not get what is written; ask another one")
+        return None
+
+    def _fail_moved(self, out: Effects) -> None:
+        """Fail the watches on partitions whose replica has left this node."""
+        here = {name: partition_mask(self._here(keyspace)) for name, keyspace in self._keyspaces.items()}
+        for watch in self._waiting.all():
+            if watch.heads.partitions & ~here[watch.keyspace.name]:
+                self._fail(watch, StaleEpoch(_MOVED), out)
+
+    def _fail_leaderless(self, out: Effects) -> None:
+        """Fail the watches that lack a leader at this check and lacked one at the previous check."""
+        leaderless = {name: self._leaderless(keyspace) for name, keyspace in self._keyspaces.items()}
+        for watch in self._waiting.all():
+            was_led, watch.is_led = watch.is_led, not watch.heads.partitions & leaderless[watch.keyspace.name]
+            if not (was_led or watch.is_led):
+                self._fail(watch, NoQuorum(_NO_LEADER), out)
+
+    def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
+        self._waiting.remove(watch)
+        out.fail(watch.call, error)
+
+    def _wake(self, watch: Watch, now: float, out: Effects) -> None:
+        """Answer a waiting watch if it has a change or has timed out."""
+        watch.number = max(watch.number, self._looked_at)
+        if self._answer(watch, now, out):
+            self._waiting.remove(watch)
+
+    def _answer(self, watch: Watch, now: float, out: Effects) -> bool:
+        """Answer a watch if it is time to; say whether it was."""
+        found = self._changes.since(watch.number, watch.heads, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS)
+        if found is not None and not found[0] and now < watch.until:
+            watch.number = found[1]
+            return False
+        if watch.heads.partitions & self._leaderless(watch.keyspace):
+            out.fail(watch.call, NoQuorum(_NO_LEADER))
+            return True
+        watch.call.fields = (
+            {"lost": True} if found is None else {"keys": found[0], "position": self._position(found[1])}
+        )
+        out.reply(watch.call)
+        return True
+
+    def _partitions(self, keyspace: Keyspace, asked: object) -> Sequence[int]:
+        """Return the partitions that are watched here: those that were asked for, or else all whose copies are here."""
+        here = self._here(keyspace)
+        wanted = here if asked is None else {*cast("list[int]", asked)}
+        if not wanted:
+            raise StaleEpoch("no partition has a copy here; ask another node")
+        if not wanted <= here:
+            raise StaleEpoch(_MOVED)
+        if partition_mask(wanted) & self._leaderless(keyspace):
+            raise NoQuorum(_NO_LEADER)
+        return sorted(wanted)
+
+    def _here(self, keyspace: Keyspace) -> set[int]:
+        topology = self._topology
+        owners = topology.owners if keyspace.mode != "cp" else [topology.raft_owners[g] for g in topology.raft_group_of]
+        return {partition for partition, row in enumerate(owners) if self._me in row}
+
+    def _leaderless(self, keyspace: Keyspace) -> int:
+        """Return a mask of the partitions that need a leader and have none."""
+        led = self._leaders(keyspace)
+        return 0 if led is None else ~partition_mask(led)
+
+    def _position(self, number: int) -> bytes:
+        return pack(">QQ", self._incarnation, number)
+
+    def _number(self, position: bytes) -> int:
+        """Return the change after which a client goes on; one that is none of this process's is not known here."""
+        if len(position) != 16:
+            raise BadRequest("position must be the bytes of an earlier reply")
+        is_own = position[:8] == self._position(0)[:8]
+        return int.from_bytes(position[8:], "big") if is_own else -1

@@ -1,0 +1,47 @@
+"""Who of a stopped local cluster's nodes is a member: that stands in their data directories."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import cast
+
+from kvbus.config.schema import read_toml
+from kvbus.core.topology.document import FIRST_EPOCH, Document
+from kvbus.local.folder import LocalNode
+from kvbus.local.toml_writer import toml_text
+from kvbus.node.topology_file import document_in
+
+
+def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
+    """Return the newest topology document that any of the nodes has; None where nobody has joined or left."""
+    found = [document for node in nodes if (document := _document(node)) is not None and document.epoch > FIRST_EPOCH]
+    return max(found, key=lambda document: document.epoch, default=None)
+
+
+def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[LocalNode]:
+    """Return the nodes that have left the cluster, which would refuse to start."""
+    return [] if document is None else [node for node in nodes if document.named(node.name) is None]
+
+
+def renew_join(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
+    """Have a node whose data directory knows no members ask today's, where those in its file may be gone."""
+    document = newest_document(nodes)
+    if document is None or newest_document([node]) is not None or not Path(node.config).exists():
+        return
+    others = [each for each in nodes if each.name != node.name and document.named(each.name) is not None]
+    settings = read_toml(Path(node.config))
+    cluster = dict(cast("Mapping[str, object]", settings.get("cluster", {})))
+    founders = {founder.name for founder in document.founders}
+    if others and ("join" in cluster or founders.isdisjoint(each.name for each in others)):
+        cluster.pop("initial_members", None)
+        cluster["join"] = [each.client for each in sorted(others, key=lambda each: not each.is_running())]
+        Path(node.config).write_text(toml_text({**settings, "cluster": cluster}), encoding="utf-8")
+
+
+def _document(node: LocalNode) -> Document | None:
+    try:
+        return document_in((Path(node.data_dir) / "topology.json").read_bytes())
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        # The node itself says what is wrong with its file.
+        return None

@@ -1,0 +1,278 @@
+"""A node out of its configuration, its identity and its engine: the same one in a process and in a simulated world."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from random import Random
+
+from kvbus import __version__
+from kvbus.config.loader import NodeConfig
+from kvbus.core.jobs import Job
+from kvbus.core.keyspace import AFTER_ALL, Keyspace
+from kvbus.core.links import Links
+from kvbus.core.membership.feature_gate import FeatureGate
+from kvbus.core.membership.features import FEATURES
+from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
+from kvbus.core.membership.readiness import Readiness
+from kvbus.core.metrics import Metrics
+from kvbus.core.node import Identity, Node
+from kvbus.core.ordering.held_operations import HeldOperations
+from kvbus.core.topology import Topology
+from kvbus.core.topology.change_requests import Wishes
+from kvbus.core.topology.membership import Membership
+from kvbus.core.topology.paxos import Kept
+from kvbus.core.types import NodeIndex
+from kvbus.core.watch.handler import Watches
+from kvbus.errors import CorruptionError
+from kvbus.node.identity import NodeIdentity
+from kvbus.node.served_modes import ServedModes
+from kvbus.plugins import mode_plugin
+from kvbus.ports.engine import Engine
+from kvbus.ports.mode import Mode, ModeContext, ModePlugin
+from kvbus.wire.client_requests import Intake
+from kvbus.wire.gossip_frames import DigestCodec
+from kvbus.wire.handshake import Handshake
+from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
+
+# The logger's name is a field of every log line, so it does not follow the module's path.
+logger = logging.getLogger("kvbus.assembly")
+
+FLUSH_JOB = "flush"
+_FLUSH_SECONDS = 1.0
+_COMPACT_SECONDS = 1.0
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Assembly:
+    """A node and what stands between it and its sockets.
+
+    ``jobs`` is its engine's maintenance. ``step_jobs`` are the node's and its modes' own, which come to the node in a
+    tick: by name, the seconds between two runs.
+    """
+
+    node: Node
+    intake: Intake
+    handshake: Handshake
+    jobs: tuple[Job, ...]
+    step_jobs: Mapping[str, float]
+
+    def hand_over(self, identity: NodeIdentity) -> NodeIdentity:
+        """Return ``identity`` with the epoch lease that a clean stop hands on to the next start."""
+        floors = [mode.hand_over() for mode in self.node.modes.values()]
+        floor = next((floor for floor in floors if floor is not None), None)
+        return replace(identity, hold_floor=floor, hold_lsn=self.node.engine.applied_lsn)
+
+
+def layout(config: NodeConfig) -> str:
+    """Name what places the keys and gives out the short ids; see :class:`kvbus.node.identity.NodeIdentity`."""
+    members = sorted(config.founders or config.members, key=lambda member: member.name)
+    places = " ".join(
+        f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
+    )
+    groups = f", {config.raft_groups} Raft groups" if config.raft_groups else ""
+    return f"members {places}, {config.partitions} partitions, replicas {config.replicas}{groups}"
+
+
+def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
+    """Return whether the engine holds a readable key of ``keyspace``."""
+    for head in map(keyspace.engine_head, range(partitions)):
+        try:
+            if next(engine.scan(head, head + AFTER_ALL), None) is not None:
+                return True
+        except CorruptionError as error:
+            # A table spans many keyspaces, so its corruption does not show that this one has keys.
+            logger.warning("a partition of keyspace %s cannot be checked for keys: %s", keyspace.name, error)
+    return False
+
+
+def _hold_floor(identity: NodeIdentity, engine: Engine) -> int | None:
+    """Return the lease that a clean stop handed on, if the engine still has all that it had then."""
+    if identity.hold_floor is None or engine.recovered_lsn == identity.hold_lsn:
+        return identity.hold_floor
+    logger.error(
+        "the data end at LSN %d, and the clean stop left LSN %d: what is missing is lost here, until its keys are "
+        "written again; other replicas may still have it. No version number is given again",
+        engine.recovered_lsn,
+        identity.hold_lsn,
+    )
+    return None
+
+
+def _context(
+    config: NodeConfig,
+    keyspaces: Mapping[str, Keyspace],
+    topology: Topology,
+    identity: NodeIdentity,
+    engine: Engine,
+    metrics: Metrics,
+) -> ModeContext:
+    """Return what the modes share, with the node's links."""
+    me = topology.index[config.name]
+    links = Links(me, len(topology.members), dc=topology.members[me].dc)
+    if not identity.joined and len(topology.members) > 1:
+        # Its directory may have been emptied, and the others know.
+        links.fenced("its data directory is new")
+    return ModeContext(
+        me=me,
+        topology=topology,
+        keyspaces=keyspaces,
+        engine=engine,
+        links=links,
+        limits=config.limits,
+        metrics=metrics,
+        incarnation=identity.incarnation,
+        hold_floor=_hold_floor(identity, engine),
+        repair_seconds=config.repair_seconds,
+        repair_far_bytes_s=config.repair_far_bytes_s,
+        tombstone_grace_seconds=config.tombstone_grace_seconds,
+        is_filling=identity.filling,
+        is_copy=identity.copy_of > 0,
+    )
+
+
+def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity) -> Hello:
+    return Hello(
+        version=PEER_PROTOCOL_VERSION,
+        cluster=config.cluster,
+        name=config.name,
+        node_id=identity.node_id,
+        incarnation=identity.incarnation,
+        epoch=topology.epoch,
+        agreement=config.agreement(),
+        copy_of=identity.copy_of,
+        former_ids=identity.former_ids,
+        features=tuple(FEATURES),
+    )
+
+
+def _gossip(config: NodeConfig, me: NodeIndex, identity: NodeIdentity) -> Gossip:
+    codec = DigestCodec(config.cluster, config.agreement())
+    return Gossip(
+        me=me,
+        incarnation=identity.incarnation,
+        rng=Random(f"{config.name} {identity.node_id} {identity.incarnation}"),
+        encode=codec.encode,
+        decode=codec.decode,
+    )
+
+
+def _watches(context: ModeContext, served: ServedModes) -> Watches:
+    return Watches(
+        me=context.me,
+        incarnation=context.incarnation,
+        topology=context.topology,
+        keyspaces=served.keyspaces,
+        operations=served.operations,
+        engine=context.engine,
+        changes=context.changes,
+        leaders=served.leaders,
+    )
+
+
+def _wishes(config: NodeConfig, context: ModeContext, gate: FeatureGate) -> Wishes:
+    configured = config.configured or config.keyspaces
+    return Wishes(
+        context.keyspaces,
+        context.links,
+        gate=gate,
+        cluster=config.cluster,
+        leader_dc=config.leader_dc,
+        configured=configured,
+    )
+
+
+def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float]:
+    jobs = {GOSSIP_JOB: config.gossip_seconds}
+    for mode in modes.values():
+        # A mode that does not inherit from the port may have no such method.
+        jobs |= mode.jobs() if hasattr(mode, "jobs") else {}
+    return jobs
+
+
+def _forget(kept: Kept) -> bool:
+    """Stand for a disk that cannot be written: such a node votes for no change of the members."""
+    return False
+
+
+def assemble(
+    config: NodeConfig,
+    topology: Topology,
+    identity: NodeIdentity,
+    engine: Engine,
+    metrics: Metrics,
+    *,
+    kept: Kept | None = None,
+    save: Callable[[Kept], bool] = _forget,
+    find_mode: Callable[[str], ModePlugin] = mode_plugin,
+) -> Assembly:
+    """Build the node that ``identity`` belongs to; its modes recover their state from ``engine``.
+
+    ``kept`` is what it remembers of the topology; ``save`` writes that down, or returns False.
+
+    Raises:
+        ConfigError: a keyspace's mode is unknown.
+    """
+    # More may come while the node runs.
+    keyspaces = dict(config.keyspaces)
+    context = _context(config, keyspaces, topology, identity, engine, metrics)
+    me, links = context.me, context.links
+    readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
+    context = replace(context, has_current_topology=readiness.has_current_topology)
+    served = ServedModes(context, keyspaces, find_mode, readiness)
+    hello = _hello(config, topology, identity)
+    handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
+        topology=topology,
+    )  # fmt: skip
+    gate = FeatureGate(topology, links, handshake.features)
+    held = HeldOperations(config.limits.pending_ops)
+    membership = Membership(
+        me=me,
+        topology=topology,
+        kept=kept or Kept(document=topology.state, voter=""),
+        save=save,
+        rng=Random(f"topology {config.name} {identity.node_id} {identity.incarnation}"),
+        links=links,
+        modes=served.modes,
+        wishes=_wishes(config, context, gate),
+        metrics=metrics,
+        has_joined=bool(config.join),
+    )
+    node = Node(
+        identity=Identity(
+            me=me,
+            name=config.name,
+            cluster=config.cluster,
+            version=__version__,
+            node_ids=handshake.node_ids,
+            client_domain=config.client_domain,
+        ),
+        topology=topology,
+        keyspaces=keyspaces,
+        modes=served.modes,
+        frame_modes=served.frame_modes,
+        operations=served.operations,
+        open_keyspace=served.open,
+        links=links,
+        gossip=_gossip(config, me, identity),
+        engine=engine,
+        limits=config.limits,
+        metrics=metrics,
+        held=held,
+        membership=membership,
+        watches=_watches(context, served),
+        readiness=readiness,
+        gate=gate,
+        tells_digests=config.faults_enabled,
+    )
+    return Assembly(
+        node=node,
+        intake=Intake(served.served, config.limits, held),
+        handshake=handshake,
+        jobs=(
+            Job(name=FLUSH_JOB, every_seconds=_FLUSH_SECONDS, run=engine.flush_due),
+            Job(name="compact", every_seconds=_COMPACT_SECONDS, run=engine.compact_due),
+        ),
+        step_jobs=_step_jobs(config, served.modes),
+    )

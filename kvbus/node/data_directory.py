@@ -1,0 +1,158 @@
+"""What a data directory says about its node: who it is (``node.json``) and who the members are (``topology.json``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from uuid import uuid4
+
+from kvbus.config.loader import NodeConfig
+from kvbus.config.overrides import ignored_settings
+from kvbus.core.membership.addresses import is_wildcard
+from kvbus.core.topology import Topology
+from kvbus.core.topology.changes import with_cp_modes
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.paxos import Kept
+from kvbus.node.assembly import Assembly, layout
+from kvbus.node.identity import IdentityFile, do_not_wait
+from kvbus.node.topology_file import Reserve, TopologyFile
+from kvbus.ports.disk import HeldDisk
+from kvbus.wire.handshake import Handshake
+
+Join = Callable[[Sequence[str], str], tuple[Document, str]]
+"""Has one of the members at these client addresses take this node in; returns the document that names it, and the name
+under which it votes: that which is given, if it has one."""
+Log = Callable[[str, dict[str, object]], object]
+
+
+class DataDirectory:
+    """Both files of one start. ``config`` is the configuration under the newest topology document, ``kept`` has that.
+
+    What cannot be written, as on a full disk, is told to ``log``; the reads go on. ``mint`` makes ids.
+    """
+
+    def __init__(
+        self,
+        disk: HeldDisk,
+        config: NodeConfig,
+        log: Log,
+        *,
+        wall_ms: int,
+        wait: Callable[[float], object] = do_not_wait,
+        mint: Callable[[], str] = lambda: uuid4().hex,
+        join: Join | None = None,
+    ) -> None:
+        """Check both files and raise the incarnation, durably; see :meth:`IdentityFile.start` for what it raises.
+
+        ``join`` asks the members of a running cluster to take this node in, if it has to join one, or has moved to
+        other addresses: the others would look for it at the old ones.
+        """
+        self._log = log
+        self._identity_file = IdentityFile(disk, config.data_dir, mint)
+        self._topology_file = TopologyFile(disk, config.data_dir, mint)
+        document, voter = self._topology_file.read(), ""
+        if join is not None and (asked := _to_ask(config, document)):
+            found, voter = join(asked, self._topology_file.voter)
+            document = found if document is None or found.epoch > document.epoch else document
+        self.config = config if document is None else config.under(document)
+        self.identity = self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
+        self.topology = topology_of(self.config, document)
+        self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
+        if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
+            # ``kept`` has the document as it was decided, so that the node proposes the correction.
+            log(
+                "keyspace_mode_restored",
+                {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
+            )
+            self.config = config.under(restored)
+            self.topology.renew(restored)
+        self._reserve = Reserve(disk)
+        self._reserve.fill(self.kept.document)
+        if voter:
+            self.kept = self.kept if self.identity.copy_of else replace(self.kept, voter=voter)
+            self.save_topology(self.kept)
+
+    def check_settings(self, config: NodeConfig) -> list[str]:
+        """Return a warning for each edited setting that the topology overrides. ``config`` is the file's content."""
+        warnings, values = ignored_settings(config, self.topology.state, self.identity.file_settings)
+        if values != self.identity.file_settings:
+            self.identity = replace(self.identity, file_settings=values)
+            try:
+                self._identity_file.save(replace(self.identity, hold_floor=None))
+            except OSError as error:
+                self._log("settings_not_recorded", {"reason": str(error)})
+        return warnings
+
+    def save_topology(self, kept: Kept) -> bool:
+        """Write down a topology document, or a vote; False if that cannot be done."""
+        try:
+            self._reserve.write(lambda: self._write_topology(kept))
+        except OSError as error:
+            self._log("topology_not_written", {"reason": str(error)})
+            return False
+        finally:
+            self._reserve.fill(kept.document)
+        return True
+
+    def _write_topology(self, kept: Kept) -> None:
+        self._note_document(kept.document)
+        self._topology_file.save(kept)
+
+    def _note_document(self, document: Document) -> None:
+        """Keep earlier versions from opening the directory, and note new keyspaces' modes before there are data."""
+        modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
+        served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
+        # A new keyspace may have the name of one that was removed from the configuration file.
+        added = {keyspace.name for keyspace in document.keyspaces} - served
+        modes = {name: mode for name, mode in self.identity.modes.items() if name not in added} | modes
+        noted = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
+        if noted != self.identity:
+            self._identity_file.save(replace(noted, hold_floor=None))
+            self.identity = noted
+
+    def remember_peers(self, handshake: Handshake) -> None:
+        """Write down whom the handshake has met; what a full disk does not take is written with the next save."""
+        self.identity = self.identity.remembering(handshake)
+        try:
+            self._identity_file.save(replace(self.identity, hold_floor=None))
+        except OSError as error:
+            self._log("peers_not_remembered", {"reason": str(error)})
+
+    def keep_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
+        """Note the keyspaces' modes beside their data; see :meth:`IdentityFile.keep_modes`."""
+        self.identity = self._identity_file.keep_modes(self.identity, modes, has_keys)
+
+    def hand_over(self, assembly: Assembly) -> None:
+        """Hand the epoch lease on to the next start: only a clean stop may."""
+        try:
+            self._identity_file.save(assembly.hand_over(self.identity))
+        except OSError as error:
+            # On a full disk the next start takes the stop for an unclean one: it begins a new lease.
+            self._log("hold_not_handed_on", {"reason": str(error)})
+
+
+def _to_ask(config: NodeConfig, document: Document | None) -> Sequence[str]:
+    """Return the members that have to hear of this node before it starts, by their client addresses."""
+    if document is None:
+        return config.join
+    node = document.named(config.name)
+    mine = next((member for member in config.members if member.name == config.name), None)
+    if node is None or mine is None:
+        return ()
+    known = document.entries[node].member
+    if (known.client, known.peer, known.gossip) == (mine.client, mine.peer, mine.gossip):
+        return ()
+    others = [document.entries[each].member.client for each in document.living() if each != node]
+    return config.join or [client for client in others if not is_wildcard(client)]
+
+
+def topology_of(config: NodeConfig, document: Document | None) -> Topology:
+    """Return the topology that ``document`` describes; without one it follows from the configuration."""
+    founders = config.founders or config.members
+    topology = Topology.first(
+        members=founders, partitions=config.partitions, replicas=config.replicas, raft_groups=config.raft_groups,
+        leader_dc=config.leader_dc,
+    )  # fmt: skip
+    if document is not None:
+        topology.renew(document)
+    return topology

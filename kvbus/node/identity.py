@@ -1,0 +1,280 @@
+"""``node.json``: which node a data directory belongs to, how often it was started, whom it has met.
+
+``node.json`` is replaced in one durable step at every start, so that an incarnation is never used twice, and at a
+clean stop, which hands the epoch lease on to the next start.
+
+A directory's incarnation is the quarter minutes since 2025 until another member has accepted the node; from then on
+each start's is one more. So a directory that replaces a lost one begins above it, and gives no version number again
+that clients still hold, as long as the node was not started more often than four times a minute over the lost one's
+life, and its clock is not behind that one's start.
+
+A copy that was put in the directory's place knows nothing of what came after it. It is recognised by the disk's stamp,
+takes over no lease, and begins above every incarnation that there may have been: none is used that is 256 or more ahead
+of the clock, and a start that would be waits for the next quarter minute, as a copy's first one always does.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import cast
+from uuid import uuid4
+from zlib import crc32
+
+from kvbus.errors import ConfigError, CorruptionError
+from kvbus.ports.disk import HeldDisk
+from kvbus.wire.handshake import INCARNATION_SECONDS, Handshake, Known
+
+# The logger's name is a field of every log line, so it does not follow the module's path.
+logger = logging.getLogger("kvbus.identity")
+
+_PATH = "node.json"
+_FORMAT = 1
+_FORMAT_WITH_TOPOLOGY = 2
+_YEAR_2025_MS = 1_735_689_600_000
+_QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
+_MOST_AHEAD = 256
+_INCARNATION_BITS = 26
+"""What is left of a version epoch's 64 bits above a start's own count."""
+
+
+def do_not_wait(seconds: float) -> None:
+    """Stand for a wait where time is not real, or where no copies are started."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NodeIdentity:
+    """What ``node.json`` holds. ``hold_floor`` is set only between a clean stop and the next start.
+
+    The lease goes on only where the engine still ends at ``hold_lsn``: whose data are cut would give numbers again.
+
+    ``stamp`` is the disk's (see its port) where it was saved last. ``joined`` says that another member has taken
+    this directory's node in, ``filling`` that the directory replaces another one and lacks what that had. ``copy_of``
+    is the incarnation up to which a copy has the data of the directory that it replaces, until a peer has heard it.
+
+    ``layout`` names what places the keys and gives out the short ids; under another one this node's data would not be
+    found, and its old version numbers could be given again, as another server's.
+    """
+
+    cluster: str
+    name: str
+    layout: str
+    node_id: str
+    incarnation: int
+    stamp: str = ""
+    hold_floor: int | None = None
+    hold_lsn: int = 0
+    known: Mapping[str, Known] = field(default_factory=dict[str, Known])
+    joined: bool = False
+    filling: bool = False
+    copy_of: int = 0
+    former_ids: tuple[str, ...] = ()
+    """The ids of this cluster's data directories that have been replaced."""
+    modes: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The consistency modes of keyspaces, where these are not ``ap``."""
+    has_topology: bool = False
+    """Whether ``topology.json`` says who the members are: earlier versions, which do not know it, must not open it."""
+    file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
+    """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
+
+    def remembering(self, handshake: Handshake) -> NodeIdentity:
+        """Return this identity with what ``handshake`` has learnt since."""
+        return replace(
+            self,
+            known=dict(handshake.known),
+            joined=handshake.joined,
+            filling=handshake.filling,
+            copy_of=handshake.copy_of,
+            former_ids=handshake.former_ids,
+        )
+
+
+class IdentityFile:
+    """Reads and replaces ``node.json`` in one data directory; ``mint`` makes the id of a new one."""
+
+    def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
+        self._disk = disk
+        self._path_shown = path_shown
+        self._mint = mint
+
+    def read(self) -> NodeIdentity | None:
+        """Return the stored identity without changing it, or None if there is none.
+
+        Raises:
+            CorruptionError: ``node.json`` cannot be read.
+        """
+        try:
+            return self._parse(self._disk.read(_PATH))
+        except FileNotFoundError:
+            return None
+
+    def start(
+        self, cluster: str, name: str, layout: str, wall_ms: int, wait: Callable[[float], object] = do_not_wait
+    ) -> NodeIdentity:
+        """Mint the identity of an empty directory or check the present one; raise the incarnation, durably.
+
+        ``wall_ms`` is the wall clock in ms since 1970; only an empty directory and a copy depend on it. ``wait`` waits
+        some seconds, at most a quarter minute, before the incarnation may be used. The result still carries the lease
+        that a clean stop handed on; on the disk it is used up.
+
+        Raises:
+            ConfigError: the directory belongs to another node, cluster or layout; or it is empty or a copy, and the
+                clock wrong.
+            CorruptionError: ``node.json`` cannot be read.
+        """
+        try:
+            identity = self._parse(self._disk.read(_PATH))
+        except FileNotFoundError:
+            # A first start that was killed may have left the file that becomes it.
+            if any(name != _PATH + ".tmp" for name in self._disk.list()):
+                raise ConfigError(
+                    f"{self._path_shown} has files but no {_PATH}; put that back, "
+                    "or give the node its own data directory or an empty one"
+                ) from None
+            identity = self._minted(cluster, name, layout, wall_ms)
+        if identity.cluster != cluster:
+            raise ConfigError(
+                f"{self._path_shown} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
+                "correct [cluster] name or [node] data_dir"
+            )
+        if identity.name != name:
+            raise ConfigError(
+                f"{self._path_shown} belongs to node {identity.name!r}, not {name!r}; correct [node] name or data_dir"
+            )
+        if identity.layout != layout:
+            raise ConfigError(
+                f"{self._path_shown} was made for {identity.layout}, not for {layout}; restore [cluster] "
+                "initial_members, partitions, replicas and raft_groups (leave out what was not given): they "
+                "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
+            )
+        started = replace(identity, incarnation=identity.incarnation + 1)
+        elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
+        if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
+            # The others may have refused it because it had begun too soon after the directory that it replaces.
+            started = replace(started, incarnation=elapsed)
+        if identity.stamp != self._disk.stamp():
+            least = self._quarter_minutes(wall_ms) + _MOST_AHEAD
+            started = replace(
+                started,
+                incarnation=max(started.incarnation, least),
+                hold_floor=None,
+                copy_of=identity.copy_of or identity.incarnation,
+            )
+        quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
+        if started.incarnation - quarter_minutes == _MOST_AHEAD:
+            # Any further ahead the clock was set back, and to wait for it may take for ever.
+            seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
+            logger.warning("waiting %.0f s, so that no version number is given twice", seconds)
+            wait(seconds)
+        # On a full disk this fails, and must leave the stamp alone: a directory with another one is taken for a copy.
+        self.save(replace(started, hold_floor=None))
+        started = replace(started, stamp=self._disk.restamp())
+        self.save(replace(started, hold_floor=None))
+        return started
+
+    def keep_modes(
+        self, identity: NodeIdentity, modes: Mapping[str, str], has_keys: Callable[[str], bool]
+    ) -> NodeIdentity:
+        """Note the keyspaces' ``modes`` beside their data; ``has_keys`` says whether a keyspace has any here.
+
+        Raises:
+            ConfigError: a keyspace with data had another mode.
+        """
+        for name, mode in modes.items():
+            had = identity.modes.get(name, "ap")
+            if mode != had and has_keys(name):
+                raise ConfigError(
+                    f"keyspace {name} has data of mode {had} here, and the configuration says {mode}; restore "
+                    f"mode = {had!r}, and copy the data with kvbus dump and load into a new keyspace of mode {mode}"
+                )
+        kept = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
+        if kept != identity.modes:
+            identity = replace(identity, modes=kept)
+            self.save(replace(identity, hold_floor=None))
+        return identity
+
+    def _minted(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
+        """Return the identity as it was before the directory's first start."""
+        return NodeIdentity(
+            cluster=cluster,
+            name=name,
+            layout=layout,
+            node_id=self._mint(),
+            incarnation=self._quarter_minutes(wall_ms) - 1,
+            stamp=self._disk.stamp(),
+        )
+
+    def _quarter_minutes(self, wall_ms: int) -> int:
+        elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
+        if not 0 < elapsed < 1 << _INCARNATION_BITS:
+            raise ConfigError(
+                f"this machine's clock is {elapsed // 4} minutes past 2025-01-01T00:00Z; set it right and start again: "
+                "a data directory that is new, or was copied here, counts its version numbers from there"
+            )
+        return elapsed
+
+    def save(self, identity: NodeIdentity) -> None:
+        """Replace ``node.json`` durably."""
+        fields = {
+            "format": _FORMAT_WITH_TOPOLOGY if identity.has_topology else _FORMAT,
+            "cluster": identity.cluster,
+            "name": identity.name,
+            "layout": identity.layout,
+            "node_id": identity.node_id,
+            "stamp": identity.stamp,
+            "incarnation": identity.incarnation,
+            "hold_floor": identity.hold_floor,
+            "hold_lsn": identity.hold_lsn,
+            "known": {name: list(known) for name, known in identity.known.items()},
+            "joined": identity.joined,
+            **({"filling": True} if identity.filling else {}),
+            **({"copy_of": identity.copy_of} if identity.copy_of else {}),
+            **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
+            **({"modes": dict(identity.modes)} if identity.modes else {}),
+            **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
+        }
+        self._disk.replace(_PATH, json.dumps({**fields, "check": _check(fields)}, indent=2).encode())
+
+    def _parse(self, data: bytes) -> NodeIdentity:
+        try:
+            fields = cast("dict[str, object]", json.loads(data))
+            check = fields.pop("check", None)
+            if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
+                raise ConfigError(f"{self._path_shown}/{_PATH} has format {fields['format']}; upgrade kvbus")
+            if check not in (None, _check(fields)):
+                raise ValueError("the check fails")
+            known = cast("dict[str, tuple[str, int]]", fields["known"])
+            floor = fields["hold_floor"]
+            return NodeIdentity(
+                cluster=str(fields["cluster"]),
+                name=str(fields["name"]),
+                layout=str(fields["layout"]),
+                node_id=str(fields["node_id"]),
+                stamp=str(fields.get("stamp", "")),
+                incarnation=_whole(fields["incarnation"], _INCARNATION_BITS),
+                hold_floor=None if floor is None else _whole(floor, 64),
+                hold_lsn=_whole(fields.get("hold_lsn", 0), 64),
+                known={name: Known(str(node_id), _whole(number, 64)) for name, (node_id, number) in known.items()},
+                joined=bool(fields.get("joined", True)),
+                filling=bool(fields.get("filling", False)),
+                copy_of=_whole(fields.get("copy_of", 0), _INCARNATION_BITS),
+                former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
+                has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
+                modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
+                file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
+            )
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise CorruptionError("not readable; restore it from a backup", f"{self._path_shown}/{_PATH}", 0) from error
+
+
+def _check(fields: Mapping[str, object]) -> str:
+    """Return what a changed digit does not leave as it is: the CRC-32 of the fields, in hexadecimal."""
+    return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
+
+
+def _whole(value: object, bits: int) -> int:
+    if type(value) is not int or not 0 <= value < 1 << bits:
+        raise ValueError(f"{value!r} is out of range")
+    return value

@@ -1,0 +1,1 @@
+"""Operating system facilities that several layers use: child processes, DNS, shell quoting and text files."""

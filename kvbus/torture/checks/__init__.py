@@ -1,0 +1,1 @@
+"""Invariants that a run checks in addition to its recorded history."""

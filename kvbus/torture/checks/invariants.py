@@ -1,0 +1,41 @@
+"""What every mode promises, whatever its clients do: nodes start, errors are honest, each operation has an outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from kvbus.sim.world import World
+from kvbus.testing.history import Operation
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.fault_injector import Trouble
+
+
+def started(world: World, trouble: Trouble) -> Verdict:
+    """Judge that nodes started from what their disks held."""
+    for name in world.names:
+        trouble.note_damage(name)
+    refused = trouble.refused_starts
+    reason = refused[0] if refused else "every node started from what its disk held"
+    return Verdict(checker="recovery", ok=not refused, reason=reason, judged=len(world.names))
+
+
+def settled(world: World) -> Verdict:
+    """Judge that no node keeps an operation that nobody waits for."""
+    left = {name: process.node.pending() for name, process in world.processes.items() if process.is_up}
+    open_at = [f"{name} still has {count} operations in flight" for name, count in left.items() if count]
+    reason = "; ".join(open_at) or "no node kept an operation that nobody waits for"
+    return Verdict(checker="settled", ok=not open_at, reason=reason, judged=len(left))
+
+
+def honest(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
+    """Judge that every error is one of ``errors``."""
+    odd = [each for each in operations if each.error is not None and each.error not in errors]
+    reason = f"{odd[0].key}: {odd[0].describe()}" if odd else "every error was one that faults explain"
+    return Verdict(checker="honest", ok=not odd, reason=reason, judged=len(operations))
+
+
+def answered(operations: Sequence[Operation], latest_seconds: float) -> Verdict:
+    """Judge that every operation had an outcome within ``latest_seconds``."""
+    late = [each for each in operations if each.end is None or each.end - each.start > latest_seconds]
+    reason = f"{late[0].key}: {late[0].describe()}" if late else "every operation had an outcome in time"
+    return Verdict(checker="answered", ok=not late, reason=reason, judged=len(operations))

@@ -1,0 +1,105 @@
+"""A CP run in its parts: the workload under trouble, the repair, the final reads, and what is judged."""
+
+from __future__ import annotations
+
+from random import Random
+
+from kvbus.sim.world import World
+from kvbus.testing.availability import availability
+from kvbus.testing.convergence import digests_converged
+from kvbus.testing.history import History, Kind
+from kvbus.testing.linearizability import linearizability
+from kvbus.testing.revisions import growing_revisions
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks import invariants
+from kvbus.torture.checks.availability import ReachRecorder
+from kvbus.torture.checks.raft_invariants import RaftGroups
+from kvbus.torture.fault_injector import Trouble
+from kvbus.torture.plan import Plan
+from kvbus.torture.workloads.registers import PATIENCE_SECONDS, RegisterClient
+from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
+
+_HONEST_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict")
+_ELECTION_SECONDS = 5.0
+"""How long after a change a majority may still be without a leader."""
+_REPAIR_SECONDS = 10.0
+
+
+class MajorityRecorder(ReachRecorder):
+    """Operations have to be answered where a majority of the key's owners works together, for some time already."""
+
+    def concerned(self, key: str) -> list[str]:
+        """Return the members of the key's Raft group, with those that only vote."""
+        return self._world.voters("default", key.encode())
+
+    def is_owed(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
+        """Say whether the side of ``node`` has to answer."""
+        return self._trouble.steady_majority(node, owners, _ELECTION_SECONDS)
+
+
+class RegisterScene:
+    """One run of a CP plan."""
+
+    def __init__(self, plan: Plan, world: World) -> None:
+        self._plan = plan
+        self._world = world
+        self._trouble = Trouble(world)
+        header = {"seed": plan.seed, "mode": plan.mode, "theme": plan.theme}
+        self.recorder = MajorityRecorder(world, self._trouble, header)
+        self._groups = RaftGroups(world)
+        self._clients = [
+            RegisterClient(
+                number, name, world.open_plain_client(name), Random(f"client {plan.seed} {number}"), world.timeline,
+                self.recorder, plan.keys,
+            )
+            for number, name in enumerate(world.names)
+        ]  # fmt: skip
+        self._digests: dict[str, dict[int, str]] = {}
+        self._watcher: Watcher | None = None
+
+    def history(self) -> History:
+        """Return the recorded operations."""
+        return self.recorder.history()
+
+    def play(self) -> None:
+        """Let everything happen, up to the final reads."""
+        world, plan, timeline = self._world, self._plan, self._world.timeline
+        world.settle()
+        if plan.seed % WATCHED_SEEDS == 0:
+            self._watcher = Watcher(world, plan.mode)
+        timeline.run(_ELECTION_SECONDS)
+        self._trouble.plan(plan.faults)
+        for client in self._clients:
+            client.work(plan.seconds, plan.rate)
+        timeline.run(plan.seconds + 2 * PATIENCE_SECONDS)
+        self._trouble.fix()
+        world.settle()
+        self._trouble.end_moves()
+        timeline.run(_REPAIR_SECONDS)
+        keys = sorted({operation.key for operation in self.recorder.history().operations})
+        for client in self._clients:
+            for key in keys:
+                client.get(key, final=True)
+        timeline.run(PATIENCE_SECONDS)
+        self._clients[0].scan(keys)
+        timeline.run(_REPAIR_SECONDS, until=lambda: not self.recorder.open_count)
+        self._digests = world.digests("default")
+
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Judge what happened."""
+        history = self.recorder.history()
+        operations = history.operations
+        final = History(tuple(each for each in operations if each.final))
+        return (
+            invariants.started(self._world, self._trouble),
+            invariants.answered(operations, PATIENCE_SECONDS + 0.01),
+            invariants.honest(operations, _HONEST_ERRORS),
+            linearizability(history),
+            growing_revisions(history),
+            *self._groups.verdicts(),
+            invariants.settled(self._world),
+            self.recorder.reach(),
+            availability(final, at_least=1.0),
+            digests_converged(self._digests),
+            *([self._watcher.verdict()] if self._watcher is not None else []),
+        )

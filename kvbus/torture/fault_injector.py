@@ -1,0 +1,302 @@
+"""What the faults of a plan have broken in a world: it applies them, knows who can reach whom, and fixes all."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from kvbus.core.faults.partition_spec import Way, directed_ways, parted_ways
+from kvbus.errors import ConfigError, CorruptionError
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.network import BadLine
+from kvbus.sim.process import Process
+from kvbus.sim.world import World
+from kvbus.torture.plan import Fault
+
+_STOPPING_SECONDS = 0.05
+_MOVING_SECONDS = 60.0
+_LEAVING_SECONDS = 20.0
+_STEADY_SECONDS = 2.5
+"""How long after a change links may still be found silent, lost or made again."""
+
+
+class Trouble:
+    """Applies a plan's faults. A fault that makes no sense now (a start of what is up) changes nothing.
+
+    ``refused_starts`` names the nodes that did not start from what was left on their disks, and why.
+    """
+
+    def __init__(self, world: World, names: Sequence[str] | None = None) -> None:
+        """``names`` lists the nodes that faults may name, including nodes that have not joined yet."""
+        self._world = world
+        self._names = names or world.names
+        # The nodes whose tables a fault has corrupted.
+        self.corrupted: dict[str, None] = {}
+        self._cut: dict[Way, None] = {}
+        self._changed: dict[str, float] = {}
+        self._ways_changed: dict[Way, float] = {}
+        self._lines_changed_at = 0.0
+        self._is_rough = False
+        self.refused_starts: list[str] = []
+        # Copies of nodes' disks, and whose disk was replaced by an empty one or a copy and is not known to be filled.
+        self._copies: dict[str, MemoryDisk] = {}
+        self._replaced: dict[str, None] = {}
+
+    def plan(self, faults: tuple[Fault, ...]) -> None:
+        """Let each fault happen at its time, from now on."""
+        timeline = self._world.timeline
+        for fault in faults:
+            timeline.at(timeline.now + fault.at, partial(self.apply, fault))
+
+    def apply(self, fault: Fault) -> None:
+        """Let one fault happen.
+
+        Raises:
+            ConfigError: it names a node or a side that is not there.
+        """
+        now, told = self._world.timeline.now, fault.told
+        if fault.kind == "partition":
+            self._part(str(told["sides"]))
+        elif fault.kind == "rule":
+            self._is_rough, self._lines_changed_at = True, now
+            shares = {name: value for name, value in told.items() if name != "ways"}
+            rule = replace(BadLine(), **cast("dict[str, Any]", shares))
+            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), rule)
+        elif fault.kind == "clog":
+            self._is_rough, self._lines_changed_at = True, now
+            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), BadLine(clog=True))
+        elif fault.kind == "heal":
+            self._heal()
+        else:
+            if not fault.kind.endswith("_clock"):
+                self._changed[str(told["node"])] = now
+            self._to_node(fault.kind, str(told["node"]), fault)
+
+    def changed_at(self, nodes: Sequence[str]) -> float:
+        """Return when the last fault happened that concerns ``nodes`` or the ways between them."""
+        return max(
+            self._lines_changed_at,
+            self._world.renewed_at,
+            *(max(self._changed.get(name, 0.0), self._world.processes[name].ended_at) for name in nodes),
+            *(self._ways_changed.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
+        )
+
+    def fix(self) -> None:
+        """End all trouble: heal the network, let everybody run, and start whoever is down."""
+        self.apply(Fault(0.0, "heal"))
+        for name, process in self._world.processes.items():
+            was_full = process.disk.capacity_bytes is not None
+            self.repair_machine(name)
+            if process.is_up and process.node.stopping:
+                self._world.kill(name)
+            if was_full:
+                self._world.kill(name)
+            self._start(name)
+
+    def repair_machine(self, name: str) -> None:
+        """Restore a node's clock rate and disk, and resume the node if it is paused."""
+        process = self._world.processes[name]
+        process.run_clock_at(1.0)
+        process.outlive_commits()
+        process.sync_seconds = process.usual_sync_seconds
+        self._world.resume(name)
+        _empty(process)
+
+    def is_undisturbed(self, name: str) -> bool:
+        """Return whether a node is ready, has a healthy disk and is affected by no network fault."""
+        if self._is_rough or self._cut or name not in self._world.processes:
+            return False
+        return self._runs(name) and self._has_good_disk(name) and self._world.processes[name].node.is_ready()
+
+    def _joined(self, ways: list[Way]) -> list[Way]:
+        index = self._world.topology.index
+        return [way for way in ways if way[0] in index and way[1] in index]
+
+    def end_moves(self) -> None:
+        """Let time pass until no data are on their way, and everybody is a member again."""
+        world = self._world
+        world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.open_orders or world.is_moving()))
+        # Whoever was told to leave may have done so only by now.
+        world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
+        # A member that has yet to hear of that would refuse to take it in again.
+        world.timeline.run(_LEAVING_SECONDS, until=world.is_agreed)
+        for name in [each for each in world.names if each not in world.members()]:
+            self._join(name)
+        world.timeline.run(_MOVING_SECONDS, until=lambda: len(world.members()) == len(world.names))
+        world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_moving())
+
+    def steady_reach(self, name: str, owners: list[str]) -> int:
+        """Return how many of ``owners`` the node ``name`` surely works with, itself included.
+
+        0 while things change, and while a disk of those that it can talk to is bad: that one may be asked.
+        """
+        if not self.is_steady(name, owners):
+            return 0
+        return sum(1 for owner in owners if (owner == name or self._talk(name, owner)) and self._runs(owner))
+
+    def is_steady(self, name: str, owners: list[str]) -> bool:
+        """Say whether the node ``name`` works, and nothing changed of late for it and those ``owners`` that it asks."""
+        now, nodes = self._world.timeline.now, [name, *(owner for owner in owners if owner != name)]
+        if self._is_rough or now - self.changed_at(nodes) < _STEADY_SECONDS or not self._runs(name):
+            return False
+        reached = [owner for owner in owners if owner == name or self._talk(name, owner)]
+        return all(self._has_good_disk(each) for each in (name, *reached))
+
+    def steady_circle(self, name: str, owners: list[str]) -> bool:
+        """Say whether ``name`` and all ``owners`` surely work with one another."""
+        return all(self.steady_reach(each, owners) == len(owners) for each in (name, *owners))
+
+    def steady_majority(self, name: str, owners: list[str], seconds: float) -> bool:
+        """Say whether ``name`` and a majority of ``owners`` surely work with one another, and did so for ``seconds``.
+
+        No other owner may be half there: heard by some of them only, paused, or with a bad disk.
+        """
+        now, nodes = self._world.timeline.now, dict.fromkeys([name, *owners])
+        if self._is_rough or now - self.changed_at(list(nodes)) < seconds:
+            return False
+        side = [each for each in nodes if each == name or (self._talk(name, each) and self._runs(each))]
+        return (
+            2 * sum(owner in side for owner in owners) > len(owners)
+            and all(self._runs(each) and self._has_good_disk(each) for each in side)
+            and all(self._talk(each, other) for each in side for other in side if each != other)
+            and all(self._is_apart(owner, side) for owner in owners if owner not in side)
+        )
+
+    def _is_apart(self, name: str, side: list[str]) -> bool:
+        is_cut_off = all((name, each) in self._cut and (each, name) in self._cut for each in side)
+        return not self._world.processes[name].is_up or is_cut_off
+
+    def _talk(self, name: str, other: str) -> bool:
+        return self._world.processes[other].is_up and (name, other) not in self._cut and (other, name) not in self._cut
+
+    def _runs(self, name: str) -> bool:
+        process = self._world.processes[name]
+        # One that has left is to serve nobody.
+        return process.is_up and not process.is_paused and not process.node.stopping and name in self._world.members()
+
+    def _has_good_disk(self, name: str) -> bool:
+        process = self._world.processes[name]
+        is_slow = process.sync_seconds != process.usual_sync_seconds
+        return (
+            not is_slow
+            and process.disk.capacity_bytes is None
+            and not process.disk.fail_sync
+            and not process.is_read_only
+        )
+
+    def _part(self, sides: str) -> None:
+        ways = self._joined(parted_ways(sides, self._names))
+        self._cut.update(dict.fromkeys(ways))
+        self._ways_changed.update(dict.fromkeys(ways, self._world.timeline.now))
+        self._world.cut(ways)
+
+    def _heal(self) -> None:
+        now = self._world.timeline.now
+        self._ways_changed.update(dict.fromkeys(self._cut, now))
+        if self._is_rough:
+            self._is_rough, self._lines_changed_at = False, now
+        self._cut.clear()
+        self._world.heal()
+
+    def _to_node(self, kind: str, name: str, fault: Fault) -> None:
+        world = self._world
+        process = world.processes.get(name)
+        if process is None:
+            raise ConfigError(f"the plan's {kind} names {name!r}; there are {', '.join(world.names)}")
+        if kind == "start":
+            self._start(name)
+        elif kind == "weigh":
+            world.change_members("admin.weigh", {"name": name, "weight": fault.told["weight"]})
+        elif kind == "leave":
+            world.change_members("admin.leave", {"name": name})
+        elif kind == "join":
+            self._join(name)
+        elif kind == "fall_in_commit":
+            process.fall_in_commit(loses_power=bool(fault.told["loses_power"]))
+        elif kind == "run_clock":
+            process.run_clock_at(cast("float", fault.told["rate"]))
+        elif kind == "jump_clock":
+            process.clock.jump_ms(cast("int", fault.told["by_ms"]))
+        elif kind == "fill_disk":
+            process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
+        elif kind == "empty_disk":
+            _empty(process)
+        elif kind == "copy_disk":
+            self._copies[name] = deepcopy(process.disk)
+        elif kind == "replace_disk":
+            self._replace_disk(name, MemoryDisk())
+        elif kind == "restore_disk":
+            if name in self._copies:
+                copied = deepcopy(self._copies[name])
+                copied.stamped = "restored"
+                self._replace_disk(name, copied)
+        elif kind == "break_disk":
+            process.disk.fail_sync = True
+        elif kind == "slow_disk":
+            seconds = cast("float", fault.told["seconds"])
+            process.sync_seconds = (seconds, seconds * 2) if seconds else process.usual_sync_seconds
+        elif kind in ("flush", "compact", "kill_worker"):
+            process.tidy(kind)
+        else:
+            {
+                "kill": world.kill, "lose_power": world.lose_power, "stop": world.stop,
+                "pause": world.pause, "resume": world.resume,
+            }[kind](name)  # fmt: skip
+
+    def _join(self, name: str) -> None:
+        """Have a node that has left come back."""
+        if name not in self._world.members():
+            self._changed[name] = self._world.timeline.now
+            self._world.join(name)
+
+    def _replace_disk(self, name: str, disk: MemoryDisk) -> None:
+        """End a node and give it another disk, unless a node before it is not ready yet: two lost ones lose data."""
+        processes = self._world.processes
+        self._replaced = {
+            each: None for each in self._replaced if not (processes[each].is_up and processes[each].node.is_ready())
+        }
+        if any(each != name for each in self._replaced):
+            return
+        self._replaced[name] = None
+        if processes[name].is_up:
+            self._world.kill(name)
+        processes[name].disk = disk
+        # That takes time in which the others would refuse a node on an empty disk: a quarter minute for each start, and
+        # for one on a copy 256 of them.
+        processes[name].clock.jump_ms(4_000_000)
+
+    def note_damage(self, name: str) -> None:
+        """Record a failure if a running node has corrupt tables that no fault explains."""
+        process = self._world.processes[name]
+        if (
+            process.is_up
+            and name not in self.corrupted
+            and (damaged := process.engine.stats().get("damaged_tables", 0))
+        ):
+            self.refused_starts.append(f"{name}: {damaged} damaged tables")
+
+    def _start(self, name: str) -> None:
+        process, timeline = self._world.processes[name], self._world.timeline
+        if name not in self._world.members():
+            return
+        if process.is_up:
+            if process.node.stopping:
+                timeline.at(timeline.now + _STOPPING_SECONDS, partial(self._start, name))
+            return
+        self._changed[name] = timeline.now
+        try:
+            self._world.start(name)
+            self.note_damage(name)
+        except (ConfigError, CorruptionError) as error:
+            self.refused_starts.append(f"{name}: {error}")
+        except OSError as error:
+            if not process.disk.fail_sync and process.disk.capacity_bytes is None:
+                self.refused_starts.append(f"{name}: {error}")
+
+
+def _empty(process: Process) -> None:
+    process.disk.capacity_bytes = None
+    process.disk.fail_sync = False

@@ -1,0 +1,280 @@
+"""One swarm run: the workloads under faults, the recovery, a restart of all nodes, the final reads and the checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.topology.changes import moving
+from kvbus.sim.plain_client import PlainClient
+from kvbus.sim.world import World
+from kvbus.testing.convergence import digests_converged
+from kvbus.testing.history import History, Operation
+from kvbus.testing.linearizability import linearizability
+from kvbus.testing.recorder import Recorder
+from kvbus.testing.revisions import growing_revisions
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks import invariants
+from kvbus.torture.plan import Plan
+from kvbus.torture.swarm.counters import Counters
+from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
+from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.session import Session
+from kvbus.torture.workloads.registers import PATIENCE_SECONDS, RegisterClient
+from kvbus.torture.workloads.watcher import Watcher
+
+_POLL_SECONDS = 0.5
+_RECOVERY_SECONDS = 240.0
+_CONVERGENCE_SECONDS = 60.0
+_ELECTION_SECONDS = 4.0
+_REGISTER_CLIENTS = 3
+_EXPECTED_ERRORS = (
+    "timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict", "unknown_keyspace",
+    "stale_epoch",
+)  # fmt: skip
+
+
+def swarm_keyspaces(plan: Plan) -> dict[str, Keyspace]:
+    """Return the keyspaces in the configuration files of a swarm plan."""
+    quorum = plan.replicas // 2 + 1
+    return {
+        name: Keyspace(name=name, mode=mode, n=plan.replicas, r=quorum, w=quorum)
+        for name, mode in plan.keyspaces().items()
+    }
+
+
+class _Workload:
+    """All clients of one keyspace."""
+
+    def __init__(self, plan: Plan, world: World, clients: dict[str, PlainClient], keyspace: str, mode: str) -> None:
+        self._plan, self._world = plan, world
+        self._rng = rng = Random(f"workload {plan.seed} {keyspace}")
+        self.session = Session(world, clients, rng, keyspace, mode)
+        self.items = Items(self.session, rng, plan.workloads)
+        is_cp = mode == "cp"
+        self.counters = None
+        if is_cp and "counters" in plan.workloads:
+            self.counters = Counters(self.session, rng, has_ttls="ttls" in plan.workloads)
+        self.registers = Recorder()
+        self._has_registers = is_cp and "registers" in plan.workloads
+
+    def start(self, end: float) -> None:
+        """Load data, and run random operations until the virtual time ``end``."""
+        timeline = self._world.timeline
+        for delay in (0.0, self._rng.uniform(0.5, 4.0)):
+            if timeline.now + delay < end:
+                timeline.at(timeline.now + delay, self.items.load)
+        self._act(end)
+        for number in range(_REGISTER_CLIENTS if self._has_registers else 0):
+            client = self._register_client(number, self.session.choose_node())
+            client.work(end - timeline.now, self._plan.rate / _REGISTER_CLIENTS / 2)
+
+    def read_all(self) -> None:
+        """Start the final reads."""
+        self.items.read_all()
+        if self.counters is not None:
+            self.counters.read_all()
+        if keys := sorted({operation.key for operation in self.registers.history().operations}):
+            client = self._register_client(_REGISTER_CLIENTS, self.session.choose_member())
+            for key in keys:
+                client.get(key, final=True)
+
+    def operations(self) -> list[Operation]:
+        """Return all operations, with the name of the keyspace in front of each key."""
+        recorded = (*self.items.recorder.history().operations, *self.registers.history().operations)
+        return [replace(each, key=f"{self.session.keyspace}/{each.key}") for each in recorded]
+
+    def _register_client(self, number: int, node: str) -> RegisterClient:
+        rng = Random(f"client {self._plan.seed} {self.session.keyspace} {number}")
+        client, keyspace = self.session.connection(node), self.session.keyspace
+        return RegisterClient(
+            number + 1, node, client, rng, self._world.timeline, self.registers, self._plan.keys, keyspace
+        )
+
+    def _act(self, end: float) -> None:
+        timeline = self._world.timeline
+        if timeline.now < end:
+            (self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items).act()
+            timeline.at(timeline.now + self._rng.expovariate(self._plan.rate), partial(self._act, end))
+
+
+class SwarmScene:
+    """One run of a swarm plan."""
+
+    def __init__(self, plan: Plan, world: World) -> None:
+        self._plan, self._world = plan, world
+        self._operator = Operator(plan, world, self._add_workload)
+        self._clients: dict[str, PlainClient] = {}
+        self._workloads: list[_Workload] = []
+        self._watcher: Watcher | None = None
+        self._end = 0.0
+        self._stuck = ""
+
+    def history(self) -> History:
+        """Return the operations of all keyspaces."""
+        operations = sorted((each for load in self._workloads for each in load.operations()), key=lambda op: op.start)
+        return History(tuple(operations), {"seed": self._plan.seed, "mode": self._plan.mode, "theme": self._plan.theme})
+
+    def play(self) -> None:
+        """Run the plan up to the final reads."""
+        plan, world, operator, timeline = self._plan, self._world, self._operator, self._world.timeline
+        self._connect()
+        if not self._recover("at the first start"):
+            return
+        self._end = timeline.now + plan.seconds
+        for name, mode in plan.keyspaces().items():
+            self._add_workload(name, mode)
+        if "watches" in plan.workloads:
+            self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
+        for fault in plan.faults:
+            timeline.at(timeline.now + fault.at, partial(operator.apply, fault))
+        timeline.run(plan.seconds + PATIENCE_SECONDS)
+        operator.end_faults()
+        if not self._recover("after the faults stopped"):
+            return
+        operator.replace_corrupt_directories()
+        if not self._recover("after corrupt directories were emptied"):
+            return
+        operator.restart_all()
+        if not self._recover("after all nodes were restarted"):
+            return
+        if not self._one_mode().passed:
+            return
+        self._connect()
+        timeline.run(_ELECTION_SECONDS)
+        self._wait(_CONVERGENCE_SECONDS, self._has_converged)
+        for workload in self._workloads:
+            workload.read_all()
+        timeline.run(PATIENCE_SECONDS + _POLL_SECONDS)
+        # The watcher keeps sending requests, so the nodes are idle only between two of them.
+        timeline.run(PATIENCE_SECONDS, until=lambda: invariants.settled(world).passed)
+
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Check the run. If the cluster did not recover, the data are not checked."""
+        operator, operations = self._operator, self.history().operations
+        reason = self._stuck or "rebalancing finished and every member became ready"
+        verdicts = [
+            invariants.started(self._world, operator.trouble),
+            Verdict(checker="recovered", ok=not self._stuck, reason=reason, judged=1),
+            self._one_mode(),
+        ]
+        if self._stuck or not verdicts[-1].passed:
+            return tuple(verdicts)
+        was_corrupted = any(fault.kind == "corrupt_table" for fault in self._plan.faults)
+        verdicts += [
+            invariants.honest(operations, (*_EXPECTED_ERRORS, *["corrupt"] * was_corrupted)),
+            _final_reads(operations),
+            invariants.settled(self._world),
+            *self._convergence(),
+        ]
+        clocks_are_right = not any(fault.kind.endswith("_clock") for fault in self._plan.faults)
+        for workload in self._workloads:
+            found = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
+            if (registers := workload.registers.history()).operations:
+                found += [linearizability(registers), growing_revisions(registers)]
+            if workload.counters is not None:
+                found.append(workload.counters.verdict())
+            verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
+        # A watcher may have seen an AP write that a fault was allowed to destroy.
+        if self._watcher is not None and (self._plan.mode == "cp" or operator.losses.weak_writes_after < 0):
+            verdicts.append(self._watcher.verdict())
+        return _one_per_checker(verdicts)
+
+    def _connect(self) -> None:
+        for name in self._world.members():
+            if name not in self._clients:
+                self._clients[name] = self._world.open_plain_client(name)
+
+    def _add_workload(self, keyspace: str, mode: str) -> None:
+        workload = _Workload(self._plan, self._world, self._clients, keyspace, mode)
+        self._workloads.append(workload)
+        workload.start(self._end)
+
+    def _wait(self, seconds: float, is_done: Callable[[], bool]) -> None:
+        timeline = self._world.timeline
+        end = timeline.now + seconds
+        while timeline.now < end:
+            timeline.run(_POLL_SECONDS)
+            if is_done():
+                return
+
+    def _recover(self, when: str) -> bool:
+        """Wait until the cluster is stable, and return whether it became stable in time."""
+        self._wait(_RECOVERY_SECONDS, lambda: not self._unfinished() or bool(self._operator.trouble.refused_starts))
+        if unfinished := self._unfinished():
+            self._stuck = f"{when}: {unfinished}"
+        return not unfinished
+
+    def _unfinished(self) -> str:
+        """Describe why the cluster is not stable yet. Return an empty string if it is stable."""
+        world = self._world
+        topology, members = world.topology, world.members()
+        processes = {name: world.processes.get(name) for name in members}
+        if down := [name for name, process in processes.items() if process is None or not process.is_up]:
+            return f"{', '.join(down)} did not start"
+        if world.open_orders:
+            return f"{world.open_orders} admin commands were neither applied nor refused"
+        if moves := moving(topology.state):
+            return f"rebalancing did not finish: {len(moves)} replicas have not moved"
+        if leaving := world.leaving():
+            return f"{', '.join(leaving)} did not finish leaving"
+        if not world.is_agreed():
+            return "the members have different topologies"
+        if unready := [name for name in members if not self._is_as_ready_as_expected(name)]:
+            return f"{', '.join(unready)} did not become ready"
+        return ""
+
+    def _is_as_ready_as_expected(self, name: str) -> bool:
+        """Return whether a member is ready, or has a corrupt table that blocks its rebuild until it is replaced."""
+        node = self._world.processes[name].node
+        is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
+        return node.is_ready() or (is_rebuilding and name in self._operator.trouble.corrupted)
+
+    def _one_mode(self) -> Verdict:
+        """Check that the cluster confirmed one mode for each keyspace, and that every member serves that mode."""
+        world, flaws = self._world, list[str]()
+        running = [process for name in world.members() if (process := world.processes.get(name)) and process.is_up]
+        for name, confirmed in self._operator.modes.items():
+            keyspaces = [process.node.keyspaces.get(name) for process in running]
+            served = [each.mode if each else "missing" for each in keyspaces if each or not self._stuck]
+            if len({*confirmed, *served}) > 1:
+                flaws.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
+        reason = flaws[0] if flaws else "every keyspace kept its mode"
+        return Verdict(checker="keyspaces", ok=not flaws, reason=reason, judged=len(self._operator.modes))
+
+    def _has_converged(self) -> bool:
+        """Return whether all hints have been handed off and the replicas of every partition are equal."""
+        running = [process for process in self._world.processes.values() if process.is_up]
+        modes = [mode for process in running for mode in process.node.modes.values()]
+        if any(mode.status().get("fallback_partitions") for mode in modes):
+            return False
+        return all(verdict.ok is not False for verdict in self._convergence())
+
+    def _convergence(self) -> list[Verdict]:
+        verdicts = ((name, digests_converged(self._world.digests(name))) for name in self._operator.modes)
+        return [_in_keyspace(name, verdict) for name, verdict in verdicts]
+
+
+def _final_reads(operations: Sequence[Operation]) -> Verdict:
+    reads = [each for each in operations if each.final]
+    failed = [each for each in reads if each.outcome != "ok"]
+    reason = f"{failed[0].key}: {failed[0].describe()}" if failed else "every final read succeeded"
+    return Verdict(checker="availability", ok=not failed, reason=reason, judged=len(reads))
+
+
+def _in_keyspace(keyspace: str, verdict: Verdict) -> Verdict:
+    return replace(verdict, reason=f"{keyspace}: {verdict.reason}")
+
+
+def _one_per_checker(verdicts: Sequence[Verdict]) -> tuple[Verdict, ...]:
+    """Keep the first failure of each checker, or else its first verdict. Omit checkers that had nothing to check."""
+    merged: dict[str, Verdict] = {}
+    for verdict in verdicts:
+        if verdict.ok is None and not verdict.judged:
+            continue
+        first = merged.setdefault(verdict.checker, replace(verdict, judged=0))
+        merged[verdict.checker] = replace(verdict if first.passed else first, judged=first.judged + verdict.judged)
+    return tuple(merged.values())

@@ -1,0 +1,1 @@
+"""The workloads that simulated clients run."""

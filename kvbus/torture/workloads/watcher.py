@@ -1,0 +1,99 @@
+"""A client that watches all keys of a run, and whether it learnt what it had to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from kvbus.client.api import requests
+from kvbus.client.api.options import client_terms
+from kvbus.client.api.watch import Change, Following, Source, Told, covers, sources
+from kvbus.client.replies import Outcome
+from kvbus.errors import ClientError
+from kvbus.plugins import token_dots
+from kvbus.sim.world import World
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.workloads.script import Asked, Runner, Script
+
+WATCHED_SEEDS = 3
+"""One run in so many has a watching client."""
+_PAUSE_SECONDS = 0.2
+_BEAT_SECONDS = 1.0
+_DEADLINE_MS = 2000
+_LAST_WORD_SECONDS = 15.0
+
+
+class Watcher:
+    """Watches the keys with ``prefix`` in the keyspace "default", and moves to another node when one fails."""
+
+    def __init__(self, world: World, mode: str, prefix: bytes = b"") -> None:
+        self._prefix = prefix
+        self._world = world
+        self._mode = mode
+        self._terms = client_terms("default", _DEADLINE_MS)
+        self._told: Told | None = None
+        self._followed: dict[Source, None] = {}
+        self._shunned: list[str] = []
+        self._known: dict[bytes, Change] = {}
+        self._count = 0
+        self._older = ""
+        Runner(world.timeline, world.open_shell(routing="topology"), self._keep())
+
+    def verdict(self) -> Verdict:
+        """Judge what was told by what there is, once all is repaired and quiet."""
+        self._world.timeline.run(_LAST_WORD_SECONDS)
+        there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
+        known = {key: [*change.values] for key, change in self._known.items() if change.values}
+        wrong = [key for key in sorted(there.keys() | known.keys()) if there.get(key) != known.get(key)]
+        reason = self._older or "whoever watched knows the last state of every key"
+        if wrong:
+            reason = f"{wrong[0]!r} has {there.get(wrong[0])}, and who watched was told {known.get(wrong[0])}"
+        return Verdict(checker="watched", ok=not (wrong or self._older), reason=reason, judged=self._count)
+
+    def _keep(self) -> Script:
+        """See that every partition is watched at some node."""
+        while True:
+            topology = yield requests.about_node(Asked, self._terms, "topology", (), {})
+            if isinstance(topology, Mapping):
+                count = len(cast("Sequence[object]", topology["owners"]))
+                self._told = self._told or Told(self._terms, self._prefix, count, self._is_older)
+                followed = {partition for source in self._followed for partition in source.partitions}
+                missing = [partition for partition in range(count) if partition not in followed]
+                shunned, self._shunned = self._shunned, []
+                for source in sources(topology, "default", missing, shunned):
+                    self._followed[source] = None
+                    shell = self._world.open_shell(source.member.name)
+                    Runner(self._world.timeline, shell, self._follow(self._told, source))
+            yield _PAUSE_SECONDS
+
+    def _follow(self, told: Told, source: Source) -> Script:
+        """Learn from one node until it fails."""
+        steps = Following(told, source, Asked, lambda: self._world.timeline.now, tells_first=True).steps(_BEAT_SECONDS)
+        try:
+            operations = next(steps)
+            while True:
+                self._take(told)
+                outcomes: object = (yield list(operations)) if operations else []
+                operations = steps.send(cast("list[Outcome]", outcomes))
+        except ClientError:
+            self._shunned.append(source.address)
+            del self._followed[source]
+
+    def _take(self, told: Told) -> None:
+        for change in told.news:
+            key = cast("bytes", change.key)
+            before = self._known.get(key)
+            # Of a deletion that all nodes have forgotten there is no context.
+            if before is not None and (change.values or change.ctx) and self._went_back(before, change):
+                self._older = self._older or f"{key!r}: {change.values} was told after {before.values}, which is newer"
+            self._known[key] = change
+            self._count += 1
+        told.news.clear()
+
+    def _went_back(self, before: Change, change: Change) -> bool:
+        if change.rev is not None:
+            return change.rev < (before.rev or 0)
+        return change.ctx != before.ctx and self._is_older(change.ctx, before.ctx)
+
+    def _is_older(self, one: bytes | None, other: bytes | None) -> bool:
+        return covers(token_dots(self._mode, other or b""), token_dots(self._mode, one or b""))

@@ -1,0 +1,1 @@
+"""The coordinator of an AP request, which contacts the replicas and counts the quorum."""

@@ -1,0 +1,242 @@
+"""From what clients ask for to who coordinates it: admission, demands, stand-ins, and the way to a replica.
+
+A node that owns the keys coordinates writes itself; any node coordinates reads and scans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.locator import Located, Locator
+from kvbus.core.quorum import ReplicaSet, Requirement, requirement
+from kvbus.core.request import Options, PeerOrigin, RequestColumns, ScanRequest
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import ClientError, Corrupt, StaleEpoch
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.peer_frames import HEAD_BYTES, Head
+from kvbus_modes.ap.alarm import Alarm
+from kvbus_modes.ap.coordinator.explain import Explainer
+from kvbus_modes.ap.coordinator.forwarding import Forwarding, portions
+from kvbus_modes.ap.coordinator.reads import Reads
+from kvbus_modes.ap.coordinator.replies import TOKEN, Answers, overloaded
+from kvbus_modes.ap.coordinator.scans import Scans
+from kvbus_modes.ap.coordinator.sloppy_quorum import Fallbacks
+from kvbus_modes.ap.coordinator.writes import Writes
+from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.replica.hints import Hints
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.relays import Relays
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.siblings import EpochLease
+
+OPERATIONS: Mapping[str, frozenset[str]] = {
+    "get": frozenset({"r", "pr", "cl", "receipt", "explain"}),
+    "put": frozenset({"w", "pw", "cl", "ttl_ms", "ctx", "receipt"}),
+    "delete": frozenset({"w", "pw", "cl", "ctx", "receipt"}),
+    "scan": frozenset({"r", "pr", "cl", "receipt"}),
+    "watch": frozenset(),
+}
+
+
+class Coordination:
+    """The coordinators of writes, reads, scans and forwarded operations, and their answers to clients."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        keyspaces: Mapping[str, Keyspace],
+        *,
+        replica: Replica,
+        repairs: Repairs,
+        hints: Hints,
+        relays: Relays,
+        lease: EpochLease,
+        alarm: Alarm,
+        ownership: Ownership,
+        new_batch: Callable[[], BatchId],
+    ) -> None:
+        topology, links = context.topology, context.links
+        self._me, self._links, self._topology = context.me, links, topology
+        self._limits, self._metrics = context.limits, context.metrics
+        self._keyspaces = keyspaces
+        self._ownership, self._new_batch = ownership, new_batch
+        self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
+        self._fallbacks = Fallbacks(links, topology)
+        self._intake = Intake(dict.fromkeys(keyspaces, ServedKeyspace("ap", TOKEN, OPERATIONS)), context.limits)
+        self.answers = Answers(links, topology, context.limits.reply_bytes, context.metrics)
+        self.writes = Writes(
+            replica=replica,
+            repairs=repairs,
+            hints=hints,
+            relays=relays,
+            hand_over=self._hand_over,
+            lease=lease,
+            links=links,
+            answers=self.answers,
+            alarm=alarm,
+            metrics=context.metrics,
+            ownership=ownership,
+            sibling_cap=context.limits.siblings,
+            new_batch=new_batch,
+        )
+        self.reads = Reads(
+            replica=replica,
+            repairs=repairs,
+            links=links,
+            answers=self.answers,
+            alarm=alarm,
+            metrics=context.metrics,
+            ownership=ownership,
+            explain=Explainer(context.me, topology, self.answers.guarantee).explain,
+            new_batch=new_batch,
+        )
+        self.scans = Scans(
+            replica=replica,
+            links=links,
+            answers=self.answers,
+            alarm=alarm,
+            ownership=ownership,
+            topology=topology,
+            reply_bytes=context.limits.reply_bytes,
+            new_batch=new_batch,
+        )
+        self.forwarding = Forwarding(links=links, answers=self.answers, alarm=alarm, topology=topology)
+
+    def open(self, keyspace: Keyspace) -> None:
+        """Serve one more keyspace, or one with other settings."""
+        self._locators[keyspace.name] = Locator(self._topology, keyspace)
+        self._intake.open(keyspace.name, ServedKeyspace("ap", TOKEN, OPERATIONS))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether anything waits for other nodes or the disk."""
+        return bool(self.writes.open or self.reads.open or self.scans.open or self.forwarding.open)
+
+    def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
+        """Ask other replicas what the reads and scans of this tick want to know."""
+        if self.reads.unasked:
+            self.reads.proceed(now, wall_ms, out)
+        if self.scans.queue:
+            self.scans.proceed(now, wall_ms, out)
+
+    def links_lost(self, peers: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
+        """Stop waiting for ``peers``."""
+        self.writes.links_lost(peers, now, out)
+        self.reads.links_lost(peers, now, wall_ms, out)
+        self.scans.links_lost(peers, now, wall_ms, out)
+        self.forwarding.links_lost(peers, now, out)
+
+    def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
+        """Look at all that is open: for deadlines, and for peers that fell silent."""
+        self.writes.sweep(now, out)
+        self.reads.sweep(now, wall_ms, out)
+        self.scans.sweep(now, wall_ms, out)
+        self.forwarding.sweep(now, out)
+
+    def _resolve(self, kind: str, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
+        reading = kind in ("get", "scan")
+        return requirement(
+            asked=options.r if reading else options.w,
+            primaries=options.pr if reading else options.pw,
+            level=options.cl,
+            default=keyspace.r if reading else keyspace.w,
+            defaults_demanded=keyspace.availability == "quorum",
+            replicas=replicas,
+            local_dc=self._links.dc,
+        )
+
+    def start(self, columns: RequestColumns, now: float, wall_ms: int, out: Effects) -> None:
+        """Have each operation done by the coordinator of its kind, here or at a replica."""
+        keyspace = self._keyspaces[columns.keyspace]
+        admitted = self._admit(columns, now, out)
+        if admitted is None:
+            return
+        columns = admitted
+        if keyspace.conflicts == "newest" and columns.kind != "get":
+            columns.contexts = [None] * len(columns.contexts)
+        # A write is sent to the writable replicas only, so those alone can meet its demand.
+        links = self._links
+        alive, responsive = links.reachable() if columns.kind == "get" else links.writable(), links.responsive(now)
+        for located in self._locators[columns.keyspace].locate(columns):
+            try:
+                required = self._resolve(columns.kind, columns.options, keyspace, located.replicas)
+            except ClientError as error:
+                self.answers.fail(located.columns, error, 0.0, out)
+                continue
+            if not required.demanded and not required.met_by(responsive):
+                located = self._fallbacks.join(located, required, columns.kind == "get", now)
+            refusal = required.refusal(located.replicas.mask & alive)
+            if refusal is not None:
+                self.answers.fail(located.columns, refusal, 0.0, out)
+            elif columns.kind == "get":
+                self.reads.start(located, keyspace, required, now, wall_ms, out)
+            elif located.replicas.mask >> self._me & 1:
+                self.writes.start(located, keyspace, required, now, wall_ms, out)
+            else:
+                stale = StaleEpoch(
+                    "forwarded to a node that holds no copy of the key", details={"epoch": self._ownership.epoch}
+                )
+                self._forward(located, stale, now, out)
+
+    def _admit(self, columns: RequestColumns, now: float, out: Effects) -> RequestColumns | None:
+        """Count operations as pending, shed those beyond the limit and return the others; None where none is left."""
+        count = len(columns.calls)
+        room = max(0, self._limits.pending_ops - self.answers.pending)
+        self.answers.pending += count
+        if count > room:
+            self._metrics.shed_total += count - room
+            self.answers.fail(columns.select(range(room, count)), overloaded(), 0.0, out)
+            if not room:
+                return None
+            columns = columns.select(range(room))
+        return columns
+
+    def _hand_over(self, located: Located, now: float, out: Effects) -> None:
+        """Have another replica coordinate what this one cannot: its copies are damaged, and not all others answer."""
+        others = located.replicas.without(self._me)
+        missing = self._topology.names(others.mask & ~self._links.responsive(now))
+        error = Corrupt(
+            f"this node's copy is damaged, and what it had cannot be read from all other replicas "
+            f"(missing: {', '.join(missing) or 'none'}); ask another node, or bring those back"
+        )
+        if others.mask & self._links.reachable():
+            self._forward(Located(others, located.columns, located.engine_keys), error, now, out)
+        else:
+            self.answers.fail(located.columns, error, 0.0, out)
+
+    def _forward(self, located: Located, refusal: ClientError, now: float, out: Effects) -> None:
+        """Send clients' operations to a replica; those that a peer sent here go no further, but get ``refusal``."""
+        columns = located.columns
+        ours = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
+        if len(ours) < len(columns.calls):
+            theirs = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
+            self.answers.fail(columns.select(theirs), refusal, 0.0, out)
+            columns = columns.select(ours)
+        coordinator = self.forwarding.coordinator(located.replicas, now)
+        for part in portions(columns, self._limits):
+            self.forwarding.start(self._new_batch(), coordinator, part, now, out)
+
+    def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
+        """Begin a scan."""
+        keyspace = self._keyspaces[scan.keyspace]
+        columns = RequestColumns("scan", scan.keyspace, scan.options)
+        columns.calls, columns.slots, columns.keys = [scan.call], [0], [b""]
+        if self._admit(columns, now, out) is None:
+            return
+        resolve = partial(self._resolve, "scan", scan.options, keyspace)
+        try:
+            self.scans.start(scan, columns, keyspace, resolve, now)
+        except ClientError as error:
+            self.answers.fail(columns, error, 0.0, out)
+
+    def serve_forward(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
+        """Coordinate for ``peer``: its request joins this tick's, after the reads."""
+        forwarded = Tick(tick.now, tick.wall_ms)
+        self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
+        for call in self._intake.hand_over(forwarded):
+            self.answers.finish(call, out)
+        tick.requests = [*tick.requests, *forwarded.requests]

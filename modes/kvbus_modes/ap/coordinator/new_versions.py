@@ -1,0 +1,64 @@
+"""From a batch's puts and deletes, and the records that their coordinator holds, to the records that it stores."""
+
+from __future__ import annotations
+
+from kvbus.core.locator import Located
+from kvbus.core.metrics import Metrics
+from kvbus.core.tick import Effects
+from kvbus.errors import ClientError
+from kvbus_modes.ap.coordinator.replies import Answers
+from kvbus_modes.ap.coordinator.write_batch import Versions
+from kvbus_modes.ap.coordinator.write_columns import first_of_each
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.overwrites import overwrite
+from kvbus_modes.ap.versions.record import ONE_SIBLING
+from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, live_count
+
+
+class NewVersions:
+    """Gives writes their dots, contexts and times."""
+
+    def __init__(
+        self, *, replica: Replica, lease: EpochLease, answers: Answers, metrics: Metrics, sibling_cap: int
+    ) -> None:
+        self._replica = replica
+        self._lease = lease
+        self._answers = answers
+        self._metrics = metrics
+        self._sibling_cap = sibling_cap
+
+    def make(self, located: Located, current: list[bytes | None], wall_ms: int, out: Effects) -> Versions:
+        """Make each operation's version; operations that fail are answered and left out."""
+        columns, keys = located.columns, located.engine_keys
+        ttl_ms = columns.options.ttl_ms
+        expiry_ms = None if ttl_ms is None else wall_ms + ttl_ms
+        timestamp = self._replica.timestamp(wall_ms)
+        fresh: dict[bytes, bytes] | None = None
+        contexts = columns.contexts
+        if len(set(keys)) != len(keys):
+            fresh, contexts = {}, first_of_each(keys, contexts)
+        records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._lease)
+        refused: dict[int, None] = {}
+        siblings = self._metrics.siblings
+        siblings.observe(1, len(keys) - len(others))
+        if fresh is not None:
+            fresh.update({key: record for key, record in zip(keys, records, strict=True) if record})
+        for index in others:
+            present = current[index] if fresh is None else fresh.get(keys[index], current[index])
+            context, value = columns.contexts[index], columns.values[index]
+            try:
+                records[index], tokens[index] = coordinate(
+                    present, context, value, expiry_ms, timestamp, self._lease, self._sibling_cap
+                )
+            except ClientError as error:
+                refused[index] = None
+                self._answers.fail_one(columns, index, error, out)
+            else:
+                record = records[index]
+                siblings.observe(1 if record.startswith(ONE_SIBLING) else live_count(record, wall_ms))
+                if fresh is not None:
+                    fresh[keys[index]] = records[index]
+        versions = Versions(located, tokens, records, wall_ms, current)
+        if refused:
+            versions = versions.select([index for index in range(len(keys)) if index not in refused])
+        return versions

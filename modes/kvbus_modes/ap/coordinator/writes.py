@@ -1,0 +1,357 @@
+"""Puts and deletes at their coordinator: one batch a replica set, one encode, one tally.
+
+The batch's bytes go to the peers first, so that their disks work while this node's does, and are counted here when
+this node's own log has them. A node that fails single operations of a batch leaves only their tallies.
+
+A write without a context replaces what its coordinator holds, which may lag. So a replica that keeps more beside it
+says so in its acknowledgement, and what the quorum has told is replaced by writing once more, before the answer: a
+second write after the answer could replace what came after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Links
+from kvbus.core.locator import Located
+from kvbus.core.metrics import Metrics
+from kvbus.core.quorum import Requirement
+from kvbus.core.tick import Effects
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
+from kvbus.wire.peer_frames import pack_head
+from kvbus_modes.ap.alarm import Alarm
+from kvbus_modes.ap.batch import Verdict
+from kvbus_modes.ap.coordinator.contested_keys import ContestedKeys
+from kvbus_modes.ap.coordinator.new_versions import NewVersions
+from kvbus_modes.ap.coordinator.replies import MODE, Answers
+from kvbus_modes.ap.coordinator.sloppy_quorum import no_copy, unknown_deletes
+from kvbus_modes.ap.coordinator.write_batch import Versions, WriteBatch
+from kvbus_modes.ap.coordinator.write_columns import blind_deletes, take_off_deadline
+from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, judged_digest, write_payload
+from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.replica.hints import Hints
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.relays import Relays
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.versions.record import DOT_BEGIN, DOT_END
+from kvbus_modes.ap.versions.siblings import EpochLease, has_dot, merge
+
+_FRAME_BYTES = 8 << 20
+"""From here on a batch goes to the peers in several frames: one over 32 MiB would be dropped."""
+
+
+_NOTHING_TO_DELETE = (
+    "too few intact copies of the key are left to know what the delete removes; "
+    "write the key anew, or restore a node's data"
+)
+
+_MAY_APPLY = "the write may still be applied"
+_REFUSED = ", as a node's copy of the key is damaged and being repaired, or its disk is full"
+
+
+class Writes:
+    """All write batches that this node coordinates."""
+
+    def __init__(
+        self,
+        *,
+        replica: Replica,
+        repairs: Repairs,
+        hints: Hints,
+        relays: Relays,
+        hand_over: Callable[[Located, float, Effects], None],
+        lease: EpochLease,
+        links: Links,
+        answers: Answers,
+        alarm: Alarm,
+        metrics: Metrics,
+        ownership: Ownership,
+        sibling_cap: int,
+        new_batch: Callable[[], BatchId],
+    ) -> None:
+        self._replica = replica
+        self._repairs = repairs
+        self._hints = hints
+        self._hand_over = hand_over
+        self._lease = lease
+        self._links = links
+        self._answers = answers
+        self._alarm = alarm
+        self._metrics = metrics
+        self._ownership = ownership
+        self._relays = relays
+        self._new_versions = NewVersions(
+            replica=replica, lease=lease, answers=answers, metrics=metrics, sibling_cap=sibling_cap
+        )
+        self._new_batch = new_batch
+        self._me = links.me
+        self._contested = ContestedKeys()
+        self.open: dict[BatchId, WriteBatch] = {}
+
+    def start(
+        self, located: Located, keyspace: Keyspace, requirement: Requirement, now: float, wall_ms: int, out: Effects
+    ) -> None:
+        """Coordinate ``located``: add the siblings, store, send the merged records to the other replicas.
+
+        Where this node's copy is damaged, that waits for its repair; if it has none, another replica coordinates.
+        """
+        if 0 < len(blind := blind_deletes(located.columns)) < len(located.engine_keys):
+            # A peer is told of a whole batch that its deletes saw nothing.
+            for chosen in (sorted(set(range(len(located.engine_keys))).difference(blind)), blind):
+                self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
+            return
+        keys = located.engine_keys
+        try:
+            current = self._replica.multi_get(keys)
+        except CorruptionError as error:
+            self._replica.met_damage(error, out)
+            found, damaged = self._replica.read_each(keys)
+            if damaged:
+                part = located.select(damaged)
+                repaired = partial(self._repaired, part, keyspace, requirement, now, wall_ms)
+                self._repairs.before_write(part, repaired, now, out)
+            intact = sorted(set(range(len(keys))).difference(damaged))
+            if not intact:
+                return
+            # Not read again: one of them may have been readable only because it was in memory.
+            located, current = located.select(intact), [found[index] for index in intact]
+        self._start(located, current, keyspace, requirement, now, wall_ms, out)
+
+    def _repaired(
+        self,
+        located: Located,
+        keyspace: Keyspace,
+        requirement: Requirement,
+        begun: float,
+        wall_ms: int,
+        lost: Mapping[bytes, None] | None,
+        now: float,
+        out: Effects,
+    ) -> None:
+        take_off_deadline(located.columns, now - begun)
+        if lost is None:
+            self._hand_over(located, now, out)
+            return
+        columns, rest = located.columns, list[int]()
+        for index, key in enumerate(located.engine_keys):
+            if key in lost and columns.values[index] is None and not columns.contexts[index]:
+                self._answers.fail_one(columns, index, Corrupt(_NOTHING_TO_DELETE), out)
+            else:
+                rest.append(index)
+        if rest:
+            located = located.select(rest)
+            self._start(located, self._replica.present(located.engine_keys), keyspace, requirement, now, wall_ms, out)
+
+    def _start(
+        self,
+        located: Located,
+        current: list[bytes | None],
+        keyspace: Keyspace,
+        requirement: Requirement,
+        now: float,
+        wall_ms: int,
+        out: Effects,
+    ) -> None:
+        if located.replicas.fallbacks >> self._me & 1 and (unknown := unknown_deletes(located, current)):
+            self._answers.fail(located.columns.select(unknown), no_copy(), 0.0, out)
+            known = sorted(set(range(len(current))).difference(unknown))
+            located, current = located.select(known), [current[index] for index in known]
+        versions = self._new_versions.make(located, current, wall_ms, out)
+        if versions.records:
+            self._spread(versions, keyspace, requirement, now, out)
+
+    def _spread(
+        self, versions: Versions, keyspace: Keyspace, requirement: Requirement, now: float, out: Effects
+    ) -> None:
+        """Store and send; what is too long for one frame goes in halves."""
+        located, records, previous = versions.located, versions.records, versions.previous
+        keys, columns = located.engine_keys, located.columns
+        payload = write_payload(keys, records)
+        if len(payload) > _FRAME_BYTES and len(keys) > 1:
+            for half in (range(len(keys) // 2), range(len(keys) // 2, len(keys))):
+                self._spread(versions.select(half), keyspace, requirement, now, out)
+            return
+        try:
+            lsn = self._replica.store(keys, records, payload, previous, out)
+        except ReadOnly as error:
+            self._lease.end()
+            self._answers.fail(columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.again else error, 0.0, out)
+            return
+        batch = WriteBatch(self._new_batch(), versions, requirement, now, keyspace=keyspace)
+        batch.awaited = located.replicas.mask & self._links.writable()
+        if missed := located.replicas.mask & ~batch.awaited:
+            self._hints.add_far(missed, located.replicas, self._links.dc, keys)
+        if self._ownership.refused(keys, located.replicas.epoch):
+            # What is stored here is handed on, but this copy is no replica's.
+            batch.awaited &= ~(1 << self._me)
+        batch.lost = located.replicas.mask & ~batch.awaited
+        self.open[batch.id] = batch
+        self._alarm.by(batch.deadline)
+        digest = NO_DIGEST if previous is None else judged_digest(payload, previous)
+        flags = COUNTS | SAW_NOTHING if blind_deletes(columns) else COUNTS
+        if None in columns.contexts and not versions.again:
+            flags |= REPLACES
+        self._send(batch, flags, digest + payload, now, out)
+        self._replica.when_durable(lsn, partial(self._stored_here, batch))
+
+    def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
+        replicas, space = batch.replicas, batch.keyspace.space
+        relays = self._relays.choose(batch, self._may_know_more(batch), now) if len(replicas.dc_masks) > 1 else 0
+        frame = relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + body
+        if relays:
+            relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON) + body
+        for node in replicas.nodes:
+            if node != self._me and batch.awaited >> node & 1:
+                out.send_peer(node, relayed if relays >> node & 1 else frame)
+                self._links.sent(node, now, len(frame), batch.id)
+
+    def acknowledged(
+        self,
+        node: NodeIndex,
+        batch_id: BatchId,
+        failed: tuple[int, ...],
+        kept: Mapping[bytes, bytes],
+        now: float,
+        out: Effects,
+    ) -> None:
+        """Count a peer's acknowledgement; ``failed`` lists the operations that it could not store.
+
+        ``kept`` has by engine key what it keeps beside what it was sent, without values.
+        """
+        if kept:
+            self._contested.add(kept)
+        batch = self.open.get(batch_id)
+        if batch is None or not batch.awaited >> node & 1:
+            return
+        self._links.settled(node)
+        if kept and (batch.stragglers or not batch.replied) and all_sound(kept.values()):
+            for key, record in kept.items():
+                batch.kept[key] = merge(record, batch.kept.get(key, record))
+        if failed and not batch.replied:
+            batch.part_with(failed)
+        lost = dict.fromkeys(failed)
+        for index, straggler in batch.stragglers.items():
+            if index in lost:
+                straggler.take_loss(node)
+            else:
+                straggler.take_answer(node)
+        batch.take_answer(node)
+        self._judge_all(batch, now, out)
+
+    def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
+        """Stop waiting for ``nodes`` in every batch."""
+        self._relays.lost(nodes)
+        for batch in list(self.open.values()):
+            if batch.take_losses(nodes):
+                for straggler in batch.stragglers.values():
+                    straggler.take_losses(nodes)
+                self._judge_all(batch, now, out)
+
+    def sweep(self, now: float, out: Effects) -> None:
+        """Settle what only silent nodes hold up, and give up what is past its deadline."""
+        for batch in list(self.open.values()):
+            if now >= batch.deadline:
+                for each in (batch, *batch.stragglers.values()):
+                    self._expire(each, now, out)
+                batch.release(self._links)
+                self._relays.expired(batch.id)
+                del self.open[batch.id]
+            else:
+                self._judge_all(batch, now, out)
+                self._alarm.by(batch.deadline)
+
+    def _stored_here(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
+        for each in (batch, *batch.stragglers.values()):
+            if durable:
+                each.take_answer(self._me)
+            else:
+                each.take_loss(self._me)
+        self._judge_all(batch, now, out)
+
+    def _judge_all(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        """Judge a batch and its stragglers; one that was answered keeps no more than it needs for late answers."""
+        is_over = True
+        for straggler in batch.stragglers.values():
+            self._judge(straggler, now, out)
+            is_over = is_over and straggler.replied
+        self._judge(batch, now, out)
+        if batch.awaited and batch.replied and is_over:
+            batch.retire(now)
+            self._alarm.by(batch.deadline)
+
+    def _judge(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        if not batch.replied:
+            verdict = batch.verdict(self._links.responsive(now))
+            if verdict is Verdict.MET:
+                if not ((asked := self._may_know_more(batch)) and asked & self._links.responsive(now)):
+                    self._settle(batch, now, out)
+            elif verdict is Verdict.SHORT:
+                self._give_up(batch, "too few replicas acknowledged", now, out)
+        if not batch.awaited:
+            self.open.pop(batch.id, None)
+
+    def _may_know_more(self, batch: WriteBatch) -> int:
+        """Return the nodes (bits) that may still tell what a write without a context is to replace.
+
+        One that has just come back may have written by itself while it was cut off, which no quorum knows of before
+        copies are compared; and of a contested key any may have newer versions.
+        """
+        is_contested = self._contested.has_one_of(batch.versions.located.engine_keys)
+        asked = batch.awaited if is_contested else batch.awaited & self._replica.unequal
+        return asked if asked and None in batch.columns.contexts else 0
+
+    def _expire(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        if not batch.replied and batch.requirement.met_by(batch.answered):
+            self._settle(batch, now, out)
+        elif not batch.replied:
+            self._give_up(batch, "the deadline passed", now, out)
+
+    def _give_up(self, batch: WriteBatch, cause: str, now: float, out: Effects) -> None:
+        """Answer ``degraded`` where only a target was missed and a copy is durable, else that nothing is known."""
+        if batch.answered and not batch.requirement.demanded:
+            self._settle(batch, now, out)
+            return
+        batch.replied = True
+        required, acks = batch.requirement.needed, batch.answered.bit_count()
+        refusal = _REFUSED if batch.refused else ""
+        error = RequestTimeout(
+            f"{cause}: {acks} of {required}{refusal}; {_MAY_APPLY}",
+            details={"cause": cause, "acks": acks},
+        )
+        self._answers.fail(batch.columns, error, now - batch.started, out)
+
+    def _settle(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        batch.replied = True
+        if batch.kept:
+            self._write_again(batch, now, out)
+        elif not (batch.awaited or batch.lost or batch.versions.again):
+            self._contested.remove(batch.versions.located.engine_keys)
+        tokens = batch.versions.tokens
+        self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))
+        self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
+
+    def _write_again(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        """Write the operations once more that replace whatever is there, where a replica told of more than this node's.
+
+        They leave ``batch``. One whose version was replaced meanwhile stays: the newer write hears the same.
+        """
+        versions = batch.versions
+        keys, contexts = versions.located.engine_keys, versions.located.columns.contexts
+        told = [index for index, key in enumerate(keys) if key in batch.kept and contexts[index] is None]
+        found = self._replica.present([keys[index] for index in told])
+        known: dict[int, bytes | None] = {}
+        for index, present in zip(told, found, strict=True):
+            record = present and merge(present, batch.kept[keys[index]])
+            if record and has_dot(record, versions.records[index][DOT_BEGIN:DOT_END]):
+                known[index] = record
+        if not known:
+            return
+        part = versions.located.select(list(known))
+        batch.keep([index for index in range(len(keys)) if index not in known])
+        take_off_deadline(part.columns, now - batch.started)
+        anew = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
+        self._spread(anew._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)

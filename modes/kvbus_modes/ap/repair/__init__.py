@@ -1,0 +1,1 @@
+"""Background work: anti-entropy, hinted handoff, rebuilding, rebalancing and tombstone collection."""

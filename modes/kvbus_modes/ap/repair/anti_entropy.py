@@ -1,0 +1,373 @@
+"""Anti-entropy: owners of the same partitions compare their copies and send each other what is missing.
+
+==============  ===================================================================================================
+request         answer
+==============  ===================================================================================================
+``ROOTS``       of the partitions that both own, those whose roots differ
+``BUCKETS``     of one of them, the buckets that differ, with their keys and fingerprints; whoever has no key there is
+                sent all records instead
+``WANTED``      empty, after WRITEs of the records asked for
+``CHANGED``     the name of a list of a partition's written keys, begun if there is none; after WRITEs of those on it
+``EQUAL``       empty: says that all has been compared
+==============  ===================================================================================================
+
+Whoever asks drives the exchange: it also WRITEs what the other one lacks. So the bytes that move follow the difference,
+not the data.
+"""
+
+from __future__ import annotations
+
+import itertools
+from array import array
+from collections.abc import Generator, Mapping, Sequence
+from functools import partial
+from typing import TypeAlias
+
+from kvbus.core.columns import pack_full_column
+from kvbus.core.keyspace import Keyspace, partition_of_key
+from kvbus.core.merkle import BUCKETS, bucket_of, fingerprint
+from kvbus.core.node import REPAIR_NOW
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology.changes import moving
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError, PeerProtocolError
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import HEAD_BYTES, Head
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
+from kvbus_modes.ap.repair import anti_entropy_frames as frames
+from kvbus_modes.ap.repair.background import Ask, Background, UnreadableThere, Work
+from kvbus_modes.ap.repair.cross_dc_pairs import FarCopies
+from kvbus_modes.ap.repair.merkle_trees import DAMAGED, Trees
+from kvbus_modes.ap.repair.partition_streaming import give, has_few, receive
+from kvbus_modes.ap.repair.rebuild import Filling
+from kvbus_modes.ap.replica.hints import Hints
+from kvbus_modes.ap.replica.store import Replica
+
+REPAIR_JOB = "repair"
+EXCHANGE, PARTITION_EXCHANGE, HAND_OFF = "exchange", "partition exchange", "hand-off"
+_SERVING = "serving"
+_ROUND_KEYS = 16_384
+"""About how many keys of a partition are compared at once, in each copy."""
+_MOST_ROUNDS = 1000
+_WRITE_KEYS = 256
+
+Step: TypeAlias = Generator[Ask | None, bytes, None]
+
+
+class AntiEntropy:
+    """The exchanges that this node asks for, and its answers in those of others."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        keyspaces: Mapping[str, Keyspace],
+        replica: Replica,
+        background: Background,
+        hints: Hints,
+    ) -> None:
+        self._topology = context.topology
+        self._replica = replica
+        self._background = background
+        self._hints = hints
+        self._links = context.links
+        self._keyspaces = keyspaces
+        self._metrics = context.metrics
+        self._me = context.me
+        # A frame leaves at once, so under a bound it holds no more than a second's bytes.
+        self._frame_bytes = context.repair_far_bytes_s
+        self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
+        self._far = FarCopies(context.me, context.topology)
+        self._shared = self._owned_with_others()
+        self.trees = Trees(replica)
+        self._filling = Filling(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
+        # The peers with which a rebuild needs an exchange that begins under the newest topology.
+        self._to_repeat: list[NodeIndex] = []
+
+    def renew(self) -> None:
+        """Follow a newer topology."""
+        # Others hold it, too.
+        self._shared.clear()
+        self._shared.update(self._owned_with_others())
+        self._filling.renew()
+        self._to_repeat = list(self._shared) if self._replica.is_filling else []
+        changes, on_their_way = self._replica.changes, {partition for partition, _, _ in moving(self._topology.state)}
+        changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
+
+    def _owned_with_others(self) -> dict[NodeIndex, list[int]]:
+        """Return for each other member the partitions that it owns together with this node."""
+        owners = self._topology.owners
+        return {
+            peer: [p for p, row in enumerate(owners) if self._me in row and peer in row]
+            for peer in self._topology.state.living()
+            if peer != self._me
+        }
+
+    def begin(self, tick: Tick, out: Effects) -> None:
+        """Compare copies with peers that have just come back, and with all of them when that is due.
+
+        Of two nodes the one with the lower short id begins, and one that is filling in any case.
+        """
+        if REPAIR_JOB in tick.jobs:
+            self.trees.renew_old(tick.now)
+        if tick.is_filling and not self._replica.is_filling:
+            self._filling.begin()
+            self._to_repeat = list(self._shared)
+        is_ordered = REPAIR_NOW in tick.jobs
+        is_due = is_ordered or REPAIR_JOB in tick.jobs
+        back = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
+        for peer in back:
+            if self._shared.get(peer):
+                self._replica.unequal |= 1 << peer
+        for peer in self._hints.pending():
+            if peer not in self._shared:
+                # The peer was removed from the cluster and will never collect its hints.
+                self._hints.take(peer)
+        # One that took no more bytes for a while has missed something, too, though its link stayed up.
+        for peer in self._shared if is_due else back:
+            if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
+                self._metrics.hint_replays_total += len(missed)
+                self._background.begin(HAND_OFF, peer, self._hand_off(missed), out, urgent=True)
+        is_filling = self._replica.is_filling
+        for peer in self._shared:
+            if peer in back:
+                self._far.came_back(peer)
+            elif REPAIR_JOB in tick.jobs:
+                self._far.begin_turn(peer)
+            if (peer > self._me or is_filling) and (is_due or tick.is_filling or peer in back):
+                is_urgent = is_filling or is_ordered or (peer in back and not self._far.is_far(peer))
+                self.exchange(peer, out, urgent=is_urgent)
+            for partition in tick.repairs:
+                if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
+                    self._background.begin(PARTITION_EXCHANGE, peer, self._exchange_one(partition), out, urgent=True)
+
+    def begin_anew(self, now: float, out: Effects) -> None:
+        """Compare copies again with peers that have left a request unanswered."""
+        for peer in self._background.drop_unanswered(now, out):
+            self.exchange(peer, out, urgent=True)
+
+    def end_filling(self, out: Effects) -> None:
+        """Answer reads again if all that others have of this node's copies is here.
+
+        What it has given away is not filled, and who takes that over has to hear so.
+        """
+        if self._to_repeat:
+            busy = self._background.peers(EXCHANGE)
+            for peer in self._to_repeat:
+                self.exchange(peer, out, urgent=True)
+            self._to_repeat = [peer for peer in self._to_repeat if peer in busy]
+        if self._filling.is_over() and all(move.giver != self._me for move in self._topology.state.moves.values()):
+            self._replica.is_filling = False
+
+    def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
+        """Compare copies with ``peer``, if it can be reached and this is not under way.
+
+        What is not ``urgent`` may leave differences to nodes that are nearer to each other.
+        """
+        if (
+            self._shared.get(peer)
+            and self._links.reachable() >> peer & 1
+            and peer not in self._background.peers(EXCHANGE)
+        ):
+            self._background.begin(EXCHANGE, peer, self._exchange(peer, urgent), out, urgent=urgent)
+
+    def serve(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+        """Begin to answer a peer's request.
+
+        Raises:
+            PeerProtocolError: it is none that a peer may send.
+        """
+        if head.kind not in frames.REQUESTS:
+            raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
+        if head.kind == frames.EQUAL:
+            self._replica.unequal &= ~(1 << peer)
+            self._background.begin(_SERVING, peer, self._give_all([]), out, urgent=True, answers=head.batch)
+            return
+        keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
+        if keyspace is None:
+            raise PeerProtocolError("an exchange about a keyspace that is not there")
+        if head.kind != frames.WANTED and (head.epoch != self._topology.epoch or peer not in self._shared):
+            # The two nodes do not agree on who owns what, or the peer was removed while its request was in flight.
+            out.send_peer(peer, self._background.refusal(head.batch))
+            return
+        work = self._answer(peer, keyspace, head.kind, frame)
+        urgent = bool(head.flags & frames.URGENT)
+        self._background.begin(_SERVING, peer, work, out, urgent=urgent, answers=head.batch)
+
+    def _answer(self, peer: NodeIndex, keyspace: Keyspace, kind: int, frame: bytes) -> Work:
+        if kind == frames.WANTED:
+            return self._give_all(frames.read_wanted(frame))
+        if kind == frames.BUCKETS:
+            partition, count, sums = frames.read_partition(frame)
+            if partition >= self._topology.partitions:
+                raise PeerProtocolError(f"BUCKETS of partition {partition}, which there is not")
+            return self._compare_buckets(keyspace, partition, count, sums)
+        if kind == frames.CHANGED:
+            named = frames.read_numbers(frame[HEAD_BYTES:])
+            if len(named) != 1 or named[0] >= self._topology.partitions:
+                raise PeerProtocolError("a CHANGED names one of the partitions")
+            return self._give_changed(keyspace.engine_head(named[0]))
+        roots = frames.read_numbers(frame[HEAD_BYTES:])
+        if len(roots) != len(self._shared[peer]):
+            raise PeerProtocolError(f"{len(roots)} roots of {len(self._shared[peer])} partitions that both own")
+        return self._compare_roots(keyspace, self._shared[peer], roots)
+
+    # ── the one who asks ──
+
+    def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
+        is_whole, compared = True, list[bytes]()
+        for keyspace in list(self._keyspaces.values()):
+            if self._replica.is_filling:
+                yield from self._filling.take_from(peer, keyspace)
+                compared += self._filling.complete_at(peer, keyspace)
+            for partition in (yield from self._differing(keyspace, peer)):
+                if not is_all and self._far.is_left_to_others(peer, partition, self._links.reachable()):
+                    is_whole = False
+                    continue
+                try:
+                    yield from self.level(keyspace, partition)
+                except (CorruptionError, UnreadableThere):
+                    # A copy in a damaged table cannot be compared, and a full disk takes nothing.
+                    is_whole = False
+        self._metrics.merkle_exchanges_total += 1
+        if is_whole:
+            self._filling.compared(peer, compared)
+            self._replica.unequal &= ~(1 << peer)
+            yield Ask(frames.EQUAL, 0, b"")
+        return b""
+
+    def _differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[Ask | None, bytes, list[int]]:
+        """Return those of the partitions that both nodes own and the peer has otherwise.
+
+        Where one was written while the answer was made, it differs for a moment. So the others are asked for twice.
+        """
+        partitions = self._shared.get(peer, [])
+        heads = list(map(keyspace.engine_head, partitions))
+        differing = set(partitions)
+        for _ in range(2):
+            roots = yield from self.trees.roots(heads)
+            if partitions != self._shared.get(peer):
+                # The topology has changed: the peer would take them for other partitions' roots.
+                raise UnreadableThere
+            differing &= set(frames.read_numbers((yield Ask(frames.ROOTS, keyspace.space, frames.numbers(roots)))))
+            if not differing:
+                break
+        return sorted(differing)
+
+    def _exchange_one(self, partition: int) -> Work:
+        for keyspace in list(self._keyspaces.values()):
+            yield from self.level(keyspace, partition)
+        return b""
+
+    def copy(self, keyspace: Keyspace, partition: int) -> Step:
+        """Get a partition of the peer: whole, if next to nothing of it is here, and then what came meanwhile."""
+        head = keyspace.engine_head(partition)
+        if has_few(self._replica, head):
+            # To read it afterwards is cheaper than to follow what comes.
+            self._replica.changes.forget(head)
+            yield from receive(keyspace, partition)
+        yield from self.level(keyspace, partition)
+
+    def level(self, keyspace: Keyspace, partition: int) -> Step:
+        """Give each copy of one partition what the other one had at the call, a part of its buckets at a time.
+
+        To go on until they are equal would find no end while the partition is written.
+        """
+        head = keyspace.engine_head(partition)
+        for _ in range(_MOST_ROUNDS):
+            tree = yield from self.trees.tree(head)
+            payload = frames.partition_payload(partition, tree.keys, tree.sums)
+            buckets, theirs = frames.read_differing((yield Ask(frames.BUCKETS, keyspace.space, payload)))
+            missing: list[bytes] = []
+            if buckets:
+                yield from self.trees.read(head, partial(_compare, frozenset(buckets), theirs, missing))
+            if not missing and not theirs:
+                return
+            yield from self._give(missing)
+            if theirs:
+                yield Ask(frames.WANTED, keyspace.space, pack_full_column(list(theirs)))
+            if frames.NO_MORE in buckets:
+                return
+        raise UnreadableThere
+
+    # ── the one who answers ──
+
+    def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], theirs: Sequence[int]) -> Work:
+        yield from self._filling.pause()
+        mine = yield from self.trees.roots(list(map(keyspace.engine_head, partitions)))
+        found = zip(partitions, mine, theirs, strict=True)
+        return frames.numbers([partition for partition, own, their in found if own != their or own == DAMAGED])
+
+    def _compare_buckets(self, keyspace: Keyspace, partition: int, count: int, sums: array[int]) -> Work:
+        head = keyspace.engine_head(partition)
+        if not count:
+            yield from give(self._replica, head, self._metrics, self._frame_bytes)
+            return frames.differing_payload([], [], [])
+        yield from self._filling.pause()
+        tree = yield from self.trees.tree(head)
+        most = max(1, _ROUND_KEYS * BUCKETS // max(count, tree.keys, 1))
+        differing = tree.differing(sums)
+        buckets = differing[:most]
+        found: dict[bytes, int] = {}
+        if buckets:
+            yield from self.trees.read(head, partial(_note, frozenset(buckets), found))
+            if len(differing) <= most:
+                buckets.append(frames.NO_MORE)
+        return frames.differing_payload(buckets, list(found), list(found.values()))
+
+    def _give_changed(self, head: bytes) -> Work:
+        name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
+        lacks = frames.LACKS if self._replica.is_filling else b""
+        try:
+            self._replica.multi_get(sorted(keys))
+        except CorruptionError:
+            lacks = frames.LACKS
+        yield from self._give(sorted(keys))
+        return name + lacks
+
+    def _hand_off(self, missed: list[bytes]) -> Work:
+        # An answer waits until the peer's own link is up, and an acknowledgement before that would be lost.
+        yield Ask(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
+        yield from self._give(missed)
+        return b""
+
+    def _give_all(self, keys: list[bytes]) -> Work:
+        yield from self._give(keys)
+        return b""
+
+    # ── both ──
+
+    def _give(self, keys: Sequence[bytes]) -> Step:
+        """Write this copy's records to the peer, and wait for each frame's acknowledgement."""
+        at, count, is_whole = 0, _WRITE_KEYS, True
+        while at < len(keys):
+            chosen = list(keys[at : at + count])
+            records = that_fit(self._replica.present(chosen), self._frame_bytes)
+            at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
+            there = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
+            if there:
+                payload = write_payload([key for key, _ in there], [record for _, record in there])
+                self._metrics.merkle_keys_repaired_total += len(there)
+                refused = yield Ask(WRITE, 0, NO_DIGEST + payload)
+                if int.from_bytes(refused[:4], "little") == len(there):
+                    # Its disk is full, or all these copies are damaged there and being repaired.
+                    raise UnreadableThere
+                is_whole = is_whole and not any(refused[:4])
+        if not is_whole:
+            raise UnreadableThere
+
+
+def _note(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:
+    """Add the fingerprints of what lies in ``buckets`` to ``found``."""
+    found.update({key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets})
+
+
+def _compare(
+    buckets: frozenset[int], theirs: dict[bytes, int], missing: list[bytes], pairs: Sequence[tuple[bytes, bytes]]
+) -> None:
+    """Take what is equal here out of ``theirs``, and add to ``missing`` what the other copy lacks or has otherwise."""
+    for key, record in pairs:
+        if bucket_of(key) in buckets:
+            if theirs.get(key) == fingerprint(key, record):
+                del theirs[key]
+            else:
+                missing.append(key)

@@ -1,0 +1,238 @@
+"""Work that takes long, in turns: it must not hold up requests, and may wait for a peer's answers.
+
+A piece of work is a generator. It yields None where others may have their turn, or what it asks of its peer, and is
+given the payload of the answer. What it returns is the answer to the peer that asked for it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Generator
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import CorruptionError
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRUPT, IN_WORK, REQUESTS, URGENT
+
+
+class Ask(NamedTuple):
+    """A request to the peer that a piece of work is about, or to another one.
+
+    Without ``waits`` the work goes on at its next turn, and what the peer answers is lost.
+    """
+
+    kind: int
+    space: int
+    payload: bytes
+    peer: NodeIndex | None = None
+    waits: bool = True
+
+
+Work: TypeAlias = Generator[Ask | None, bytes, bytes]
+
+
+class UnreadableThere(Exception):
+    """The peer cannot read its copy of what it was asked about, or cannot store what it is sent."""
+
+
+class CorruptThere(UnreadableThere):
+    """The peer's replica is corrupt, so asking it again does not help."""
+
+
+EASY_SECONDS, URGENT_SECONDS = 0.02, 0.006
+"""The pause after a turn, which takes about 1 ms: up to 5 % of a core, or a fifth where copies are known to differ."""
+_SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
+"""How often a peer that waits for an answer is told that it is being made, and how long without a word is too long."""
+
+
+class _Task:
+    """``heard_at`` is when ``asked`` gave a sign of its answer, ``told_at`` when this node gave one of its own."""
+
+    __slots__ = ("answers", "asked", "heard_at", "name", "peer", "resume", "told_at", "urgent", "work")
+
+    def __init__(self, name: str, peer: NodeIndex, work: Work, urgent: bool, answers: int | None) -> None:
+        self.name = name
+        self.peer = self.asked = peer
+        self.work = work
+        self.urgent = urgent
+        self.answers = answers
+        self.heard_at = self.told_at = 0.0
+        self.resume: Callable[[], Ask | None] = partial(next, work)
+
+
+class Background:
+    """All such work of one node; it sends other data centres at most ``far_bytes_s`` a second, unless that is 0."""
+
+    def __init__(
+        self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], far_bytes_s: int = 0
+    ) -> None:
+        self._links = links
+        self._topology = topology
+        self._new_batch = new_batch
+        self._ready: deque[_Task] = deque()
+        self._next_turn = 0.0
+        self._far_bytes_s = far_bytes_s
+        # From when on work with other data centres may go on.
+        self._far_turn = 0.0
+        # Work sets it when it has changed what is stored here: the step then asks for a commit.
+        self.has_written = False
+        # Events for the node's log, which work adds and the step passes on.
+        self.traces: list[tuple[str, dict[str, object]]] = []
+        # By the request that each waits for.
+        self.open: dict[BatchId, _Task] = {}
+
+    def begin(
+        self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, answers: int | None = None
+    ) -> None:
+        """Begin ``work`` with ``peer``; ``answers`` is the peer's request whose answer it makes."""
+        self._ready.append(_Task(name, peer, work, urgent, answers))
+        out.wake(self._next_turn)
+
+    def refusal(self, request: int) -> bytes:
+        """Return the answer that what a peer asks cannot be compared now."""
+        return pack_head(ANSWER, space=0, batch=request, epoch=self._topology.epoch, flags=CANNOT_READ)
+
+    def peers(self, *names: str) -> set[NodeIndex]:
+        """Return the peers with whom work of these names is under way."""
+        return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
+
+    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
+        """Take a peer's answer, with which the work goes on at once, or the word that one is being made."""
+        batch = BatchId(head.batch)
+        task = self.open.get(batch)
+        if task is None or task.asked != peer:
+            return
+        if head.kind == ANSWER and head.flags & IN_WORK:
+            task.heard_at = now
+            return
+        del self.open[batch]
+        if head.kind == ANSWER and head.flags & CANNOT_READ:
+            task.resume = partial(task.work.throw, CorruptThere() if head.flags & CORRUPT else UnreadableThere())
+        else:
+            task.resume = partial(task.work.send, payload)
+        if self._is_held(task, now):
+            self._ready.append(task)
+        else:
+            self._go_on(task, now, out)
+
+    def proceed(self, now: float, out: Effects) -> None:
+        """Go on, if it is time, until a piece has used up its turn.
+
+        What a peer asked before this node's own link to it was up waits for that: the answer would be lost.
+        """
+        reachable = self._links.reachable()
+        for _ in range(len(self._ready)):
+            if now < self._next_turn:
+                break
+            task = self._ready.popleft()
+            if reachable >> task.peer & 1 and not self._is_held(task, now):
+                self._go_on(task, now, out)
+            else:
+                self._ready.append(task)
+        for task in self._ready:
+            if reachable >> task.peer & 1 and self._is_held(task, now):
+                self._give_sign(task, now, out)
+                out.wake(min(self._far_turn, now + _SIGN_SECONDS))
+            elif reachable >> task.peer & 1:
+                out.wake(self._next_turn)
+
+    def links_lost(self, peers: Container[NodeIndex]) -> None:
+        """Drop what is about ``peers``: it begins anew when they are back."""
+        self._ready = deque(task for task in self._ready if task.peer not in peers)
+        self.open = {
+            batch: task for batch, task in self.open.items() if task.peer not in peers and task.asked not in peers
+        }
+
+    def drop_unanswered(self, now: float, out: Effects) -> set[NodeIndex]:
+        """Drop what a peer has lost, or does not know how to answer; return these peers."""
+        lost = {batch: task for batch, task in self.open.items() if now >= task.heard_at + _SILENCE_SECONDS}
+        for batch in lost:
+            del self.open[batch]
+        if self.open:
+            out.wake(min(task.heard_at for task in self.open.values()) + _SILENCE_SECONDS)
+        return {task.asked for task in lost.values()}
+
+    def _is_held(self, task: _Task, now: float) -> bool:
+        return now < self._far_turn and (self._is_far(task.peer) or self._is_far(task.asked))
+
+    def _is_far(self, peer: NodeIndex) -> bool:
+        return self._topology.members[peer].dc != self._links.dc
+
+    def _give_sign(self, task: _Task, now: float, out: Effects) -> None:
+        if task.answers is not None and now - task.told_at >= _SIGN_SECONDS:
+            task.told_at = now
+            self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, IN_WORK)
+
+    def _go_on(self, task: _Task, now: float, out: Effects) -> None:
+        self._give_sign(task, now, out)
+        resume, task.resume = task.resume, partial(next, task.work)
+        try:
+            asked = resume()
+        except StopIteration as end:
+            if task.answers is not None:
+                self._send(task, ANSWER, 0, BatchId(task.answers), end.value, now, out)
+            return
+        except (CorruptionError, UnreadableThere) as error:
+            out.trace("copy_not_compared", peer=task.peer, reason=str(error))
+            if task.answers is not None:
+                flags = CANNOT_READ | CORRUPT * isinstance(error, CorruptionError)
+                self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, flags)
+            return
+        finally:
+            out.commit, self.has_written = out.commit or self.has_written, False
+            out.traces += self.traces
+            self.traces.clear()
+        if asked is None or not asked.waits:
+            self._ready.append(task)
+            # What is urgent does not wait longer because others take turns with it.
+            is_urgent = any(each.urgent for each in self._ready)
+            self._next_turn = now + (URGENT_SECONDS if is_urgent else EASY_SECONDS)
+        if asked is None:
+            return
+        task.asked = task.peer if asked.peer is None else asked.peer
+        batch = self._new_batch()
+        if asked.waits:
+            task.heard_at = now
+            self.open[batch] = task
+        self._send(task, asked.kind, asked.space, batch, asked.payload, now, out)
+
+    def _send(
+        self,
+        task: _Task,
+        kind: int,
+        space: int,
+        batch: BatchId,
+        payload: bytes,
+        now: float,
+        out: Effects,
+        flags: int = 0,
+    ) -> None:
+        if task.urgent and kind in REQUESTS:
+            flags = URGENT
+        peer = task.peer if kind == ANSWER else task.asked
+        if self._far_bytes_s and self._is_far(peer):
+            self._far_turn = max(self._far_turn, now) + len(payload) / self._far_bytes_s
+        out.send_peer(
+            peer, pack_head(kind, space=space, batch=batch, epoch=self._topology.epoch, flags=flags) + payload
+        )
+
+
+def asking(peer: NodeIndex, step: Generator[Ask | None, bytes, None]) -> Generator[Ask | None, bytes, None]:
+    """Have ``step`` ask ``peer`` instead of the one whom the work is with."""
+    resume: Callable[[], Ask | None] = partial(next, step)
+    while True:
+        try:
+            asked = resume()
+        except StopIteration:
+            return
+        try:
+            answer = yield asked if asked is None else asked._replace(peer=peer)
+        except UnreadableThere as error:
+            resume = partial(step.throw, error)
+        else:
+            resume = partial(step.send, answer)

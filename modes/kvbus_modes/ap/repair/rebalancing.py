@@ -1,0 +1,211 @@
+"""Partitions on their way to this node: copied in advance, then taken over.
+
+==============  ==================================================================================================
+phase           ends when
+==============  ==================================================================================================
+wanted          all records of an owner are here; it goes on serving, and the topology gets this node as the owner
+taken over      the last owner, which counts no more, has sent what was written since; or, if it has lost its list
+                of that, both copies are compared once more
+==============  ==================================================================================================
+
+Where the last owner is lost or being filled, all others are compared with. Both phases begin anew after whatever broke
+them off, and then cost only what is still missing.
+
+If the source is corrupt, another owner supplies the copy. At the takeover the source sends the records that it can
+still read, and all other owners are compared with. A target whose own copy is corrupt drops it and starts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
+from kvbus.core.topology.changes import giver_of, wanted
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, NAME_BYTES, numbers
+from kvbus_modes.ap.repair.background import Ask, Background, CorruptThere, UnreadableThere, Work
+from kvbus_modes.ap.repair.hinted_handoff import HandOff
+from kvbus_modes.ap.repair.partition_streaming import receive
+from kvbus_modes.ap.replica.ownership import Ownership
+
+_COPY, _TAKE_OVER, _DISCARD = "copy", "take over", "discard"
+
+
+@dataclass(slots=True)
+class _Progress:
+    """How far one partition's move is. Work that finds its instance replaced has become obsolete."""
+
+    # By peer and space: the name of the peer's list of all keys that the copy here may lack.
+    lists: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
+    # The peers that have sent all their readable records since the takeover.
+    heard: set[NodeIndex] = field(default_factory=set[NodeIndex])
+    corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
+    # The copy here has to be dropped before the move continues.
+    is_corrupt_here: bool = False
+    # The dropped copy may have held writes that the source never had, so the source alone is not enough.
+    was_corrupt_here: bool = False
+
+
+class Moving:
+    """What this node has copied in advance, and from whom it has yet to hear about what it took over."""
+
+    def __init__(
+        self,
+        topology: Topology,
+        keyspaces: Mapping[str, Keyspace],
+        ownership: Ownership,
+        links: Links,
+        background: Background,
+        anti_entropy: AntiEntropy,
+        hand_off: HandOff,
+    ) -> None:
+        self._topology = topology
+        self._keyspaces = keyspaces
+        self._ownership = ownership
+        self._links = links
+        self._me = links.me
+        self._background = background
+        self._anti_entropy = anti_entropy
+        self._hand_off = hand_off
+        self.copied: set[int] = set()
+        self._progress: dict[int, _Progress] = {}
+
+    def begin(self, out: Effects) -> None:
+        """Go on with whatever is to come here."""
+        lacks, coming = self._ownership.lacks, wanted(self._topology.state, self._me)
+        # A copy that is not to stay here is removed.
+        self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *coming)}
+        self.copied.intersection_update(self._progress)
+        for partition in coming:
+            self._progress[partition].heard.clear()
+        for partition in list(lacks):
+            self._end_if_heard(partition)
+        for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
+            self._start(_TAKE_OVER, peer, self._take_over(peer), out)
+        givers = dict.fromkeys(self._giver(partition) for partition in coming if partition not in self.copied)
+        for peer in sorted(giver for giver in givers if giver is not None):
+            self._start(_COPY, peer, self._copy(peer), out)
+        if any(progress.is_corrupt_here for progress in self._progress.values()):
+            self._start(_DISCARD, self._me, self._discard(), out)
+
+    def _start(self, name: str, peer: NodeIndex, work: Work, out: Effects) -> None:
+        if self._links.reachable() >> peer & 1 and peer not in self._background.peers(name):
+            self._background.begin(name, peer, work, out, urgent=name != _COPY)
+
+    def _other_owners(self, partition: int) -> list[NodeIndex]:
+        others = self._topology.living & ~(1 << self._me)
+        return [owner for owner in self._topology.owners[partition] if others >> owner & 1]
+
+    def _sources(self, partition: int) -> list[NodeIndex]:
+        """Return whom to compare with before this node counts for a partition."""
+        giver, heard = self._ownership.lacks.get(partition), self._progress[partition].heard
+        if giver is not None and giver not in heard:
+            return [giver]
+        return [owner for owner in self._other_owners(partition) if owner not in heard]
+
+    def _giver(self, partition: int) -> NodeIndex | None:
+        """Return whom to copy a partition from: the source unless it is corrupt or lost, or else another owner."""
+        giver, corrupt = giver_of(self._topology.state, partition), self._progress[partition].corrupt_peers
+        if giver is not None and giver not in corrupt:
+            return giver
+        reachable = self._links.reachable()
+        intact = [owner for owner in self._other_owners(partition) if reachable >> owner & 1 and owner not in corrupt]
+        if not intact:
+            # Reads and writes repair corrupt records, so the next round tries all owners again.
+            corrupt.clear()
+        return intact[0] if intact else None
+
+    def _copy(self, peer: NodeIndex) -> Work:
+        for partition in wanted(self._topology.state, self._me):
+            progress = self._progress.get(partition)
+            if not progress or progress.is_corrupt_here or partition in self.copied or self._giver(partition) != peer:
+                continue
+            try:
+                for keyspace in list(self._keyspaces.values()):
+                    name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
+                    yield from self._anti_entropy.copy(keyspace, partition)
+                    progress.lists[peer, keyspace.space] = name
+            except CorruptThere:
+                progress.corrupt_peers.add(peer)
+            except CorruptionError:
+                self._start_over(partition, is_corrupt_here=True)
+            else:
+                if self._progress.get(partition) is progress:
+                    self.copied.add(partition)
+        return b""
+
+    def _take_over(self, peer: NodeIndex) -> Work:
+        for partition in list(self._ownership.lacks):
+            if partition not in self._ownership.lacks or peer not in self._sources(partition):
+                continue
+            progress = self._progress[partition]
+            if progress.is_corrupt_here:
+                continue
+            try:
+                is_whole = yield from self._get_rest(peer, partition, progress)
+            except CorruptionError:
+                self._start_over(partition, is_corrupt_here=True)
+                continue
+            if self._progress.get(partition) is progress:
+                progress.heard.add(peer)
+                is_enough = is_whole and not progress.was_corrupt_here
+                self._end_if_heard(partition, is_enough and self._ownership.lacks.get(partition) == peer)
+        return b""
+
+    def _end_if_heard(self, partition: int, has_all: bool = False) -> None:
+        progress = self._progress[partition]
+        if partition not in self._ownership.lacks or progress.is_corrupt_here:
+            return
+        if not has_all and self._sources(partition):
+            return
+        if progress.heard and progress.heard <= progress.corrupt_peers and partition not in self.copied:
+            # No intact replica has been copied, so this one would report keys as absent that exist.
+            progress.heard.clear()
+            return
+        self._ownership.has_taken(partition)
+        self.copied.discard(partition)
+        del self._progress[partition]
+
+    def _get_rest(self, peer: NodeIndex, partition: int, progress: _Progress) -> Generator[Ask | None, bytes, bool]:
+        """Get what ``peer`` has and this copy lacks; say whether ``peer`` lacks nothing of what it had itself."""
+        is_whole = True
+        progress.corrupt_peers.discard(peer)
+        for keyspace in list(self._keyspaces.values()):
+            name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
+            is_whole = is_whole and name[NAME_BYTES:] != LACKS
+            if name == progress.lists.get((peer, keyspace.space)):
+                continue
+            try:
+                yield from self._anti_entropy.level(keyspace, partition)
+            except CorruptThere:
+                is_whole = False
+                progress.corrupt_peers.add(peer)
+                with suppress(CorruptThere):
+                    # A corrupt replica cannot be compared, but it sends all records that it can read.
+                    yield from receive(keyspace, partition)
+                    yield from self._anti_entropy.level(keyspace, partition)
+        return is_whole
+
+    def _start_over(self, partition: int, *, is_corrupt_here: bool) -> None:
+        if partition in self._progress:
+            self._progress[partition] = _Progress(is_corrupt_here=is_corrupt_here, was_corrupt_here=True)
+            self.copied.discard(partition)
+
+    def _discard(self) -> Work:
+        """Drop the corrupt copies. They may hold hints or new writes, so other nodes get their records first."""
+        for partition in [partition for partition, progress in self._progress.items() if progress.is_corrupt_here]:
+            with suppress(ReadOnly, UnreadableThere):
+                for keyspace in list(self._keyspaces.values()):
+                    if partition not in self._progress:
+                        break
+                    receivers = self._other_owners(partition) or self._sources(partition)
+                    yield from self._hand_off.discard_corrupt(keyspace.engine_head(partition), receivers)
+                self._start_over(partition, is_corrupt_here=False)
+        return b""

@@ -1,0 +1,87 @@
+"""Salvage: send other nodes the records of a partition that can still be read around its corrupt blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from itertools import count, islice
+
+from kvbus.core.keyspace import AFTER_ALL
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
+from kvbus_modes.ap.repair.background import Ask, UnreadableThere
+from kvbus_modes.ap.replica.store import Replica
+
+_BATCH_KEYS = 128
+_PROBES_PER_TURN = 16
+_EXTRA_KEY_BYTES = 32
+"""The search for the end of a corrupt range tells keys apart that are this much longer than the last readable one."""
+
+
+def send_readable(
+    replica: Replica, head: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
+) -> Generator[Ask | None, bytes, None]:
+    """Send the readable records of the partition ``head``; the receiver None is the peer of the running work.
+
+    Raises:
+        UnreadableThere: a receiver did not store a record.
+    """
+    start: bytes | None = head
+    while start is not None:
+        pairs, is_corrupt = _read(replica, head, start, _BATCH_KEYS)
+        if pairs:
+            records = [record for record in that_fit([record for _, record in pairs], frame_bytes) if record]
+            keys = [key for key, _ in pairs[: len(records)]]
+            yield from write_to(receivers, keys, records)
+            yield None
+            start = keys[-1] + b"\0"
+        else:
+            start = (yield from _skip_corruption(replica, head, start)) if is_corrupt else None
+
+
+def write_to(
+    receivers: Sequence[NodeIndex | None], keys: list[bytes], records: list[bytes]
+) -> Generator[Ask, bytes, None]:
+    """Write records to each receiver and wait for its acknowledgement.
+
+    Raises:
+        UnreadableThere: a receiver did not store a record.
+    """
+    for receiver in receivers:
+        refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
+        if any(refused[:4]):
+            raise UnreadableThere
+
+
+def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return up to ``most`` records from ``start`` on, and whether corruption ended the scan."""
+    pairs: list[tuple[bytes, bytes]] = []
+    try:
+        # extend keeps the records that came before an exception.
+        pairs.extend(islice(replica.scan(start, head + AFTER_ALL), most))
+    except CorruptionError:
+        return pairs, True
+    return pairs, False
+
+
+def _skip_corruption(replica: Replica, head: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:
+    """Return a key behind the corrupt range at ``start``, or None if that range reaches the partition's end.
+
+    An engine does not report where a corrupt block ends. So keys are treated as numbers, and an exponential search and
+    a binary search find one at which a scan succeeds. If a probe hits a second corrupt block, the records between the
+    two are skipped as well.
+    """
+    width = len(start) - len(head) + _EXTRA_KEY_BYTES
+    end = 1 << 8 * width
+    corrupt, readable, step = int.from_bytes(start[len(head) :].ljust(width, b"\0"), "big"), end, 1
+    for probes in count(1):
+        if readable - corrupt <= 1:
+            break
+        probe = min(corrupt + step, (corrupt + readable) // 2)
+        if _read(replica, head, head + probe.to_bytes(width, "big"), 1)[1]:
+            corrupt, step = probe, 2 * step
+        else:
+            readable = probe
+        if not probes % _PROBES_PER_TURN:
+            yield None
+    return None if readable == end else head + readable.to_bytes(width, "big")

@@ -1,0 +1,255 @@
+"""Collection: what was deleted or has expired is forgotten by all nodes together, or else it would come back.
+
+A tombstone is what keeps an old value from returning, so it goes only when no old value is left anywhere. Once a record
+has been dead for the grace time, an owner asks *every* member; and again after a pause, when all have delivered what
+they had sent by then. Only if each, both times, has exactly this record or nothing, all remove it, unless it has
+changed since.
+Source: PEER_PROTOCOL.md, "Collection".
+
+The first owner begins. Another one does so after as many times the grace time as it is far behind: the first may have
+lost the record. What one node removes a moment before another may come back from there; it is collected again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from kvbus.core.keyspace import partition_of_key
+from kvbus.core.merkle import fingerprint
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import ReadOnly
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.ap.repair import anti_entropy_frames as frames
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.background import Ask, Background, Work
+from kvbus_modes.ap.repair.delivery_tracking import Deliveries
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.expiry import dead_since
+
+COLLECTION_JOB = "collection"
+_LONGEST_PAUSE_SECONDS = 30.0
+_ASKED_KEYS = 256
+"""How many keys are asked about in one frame: 1 ms of work for each member."""
+_MOST_KEYS = 1 << 16
+"""How many keys are collected at once; the others have their turn afterwards."""
+
+Prints = dict[bytes, int]
+"""Fingerprints of records by engine key."""
+
+
+class Collection:
+    """What this node collects, and its answers to others that do."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        replica: Replica,
+        background: Background,
+        anti_entropy: AntiEntropy,
+        ownership: Ownership,
+        new_batch: Callable[[], BatchId],
+    ) -> None:
+        self._context = context
+        self._replica = replica
+        self._background = background
+        self._trees = anti_entropy.trees
+        self._ownership = ownership
+        self._new_batch = new_batch
+        # Under which topology the members agreed.
+        self._epoch = context.topology.epoch
+        self._grace_ms = context.tombstone_grace_seconds * 1000
+        self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
+        self.every_seconds = self._pause_seconds / 2
+        # What all members agreed to, and when they are asked again; inf while that is not known yet.
+        self._agreed: Prints = {}
+        self._again_at = inf
+        # When to look for what may be due in partitions that have no other owner.
+        self._look_at = -inf
+        # When each member has asked this node about keys; it must have delivered all that it had sent by then.
+        self._asked_at: dict[NodeIndex, float] = {}
+        self._deliveries = Deliveries(
+            background, next(ks.space for ks in context.keyspaces.values() if ks.mode == "ap")
+        )
+        # What they agreed to twice.
+        self._to_purge: list[Prints] = []
+        # The member (its bit) whose answer is awaited, and those without whom the last attempt had no end.
+        self._asked = 0
+        self._waits_for = 0
+
+    def begin(self, tick: Tick, out: Effects) -> None:
+        """Ask about what may be collected, or ask again, if it is time for that."""
+        if self._epoch != self._context.topology.epoch:
+            self._epoch, self._agreed = self._context.topology.epoch, {}
+        if COLLECTION_JOB not in tick.jobs:
+            return
+        if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
+            self._deliveries.prove(self._others(), tick.now, out)
+        if self._background.peers(COLLECTION_JOB):
+            return
+        heads = [] if self._agreed else self._due(tick.wall_ms)
+        self._waits_for, self._asked = self._asked, 0
+        if not heads and not self._agreed:
+            self._waits_for = 0
+            if tick.now >= self._look_at:
+                self._look_at = tick.now + self._context.tombstone_grace_seconds
+                alone = [head for head in sorted(self._replica.changes.written) if self._is_alone(head)]
+                self._begin(self._look(alone), out)
+        elif away := self._away():
+            self._waits_for, self._agreed = away, {}
+        elif heads:
+            self._begin(self._ask_first(heads, tick.wall_ms), out)
+            self._again_at = inf
+        elif self._again_at == inf:
+            self._again_at = tick.now + self._pause_seconds
+            self._asked_at[self._context.me] = tick.now
+        elif tick.now >= self._again_at and self._has_delivered(self._context.me):
+            agreed, self._agreed = self._agreed, {}
+            self._begin(self._ask_again(agreed), out)
+
+    def proceed(self, out: Effects) -> None:
+        """Have all members remove what they have agreed to."""
+        while self._to_purge:
+            agreed = self._to_purge.pop()
+            frame = self._head(frames.PURGE, self._new_batch()) + frames.prints_payload(agreed)
+            for peer in self._others():
+                out.send_peer(peer, frame)
+            self._purge(agreed, out)
+
+    def serve(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
+        """Answer which keys may be removed, as far as this node can tell; or remove them.
+
+        About no keys at all: say whether all that this node had sent when it was asked last has arrived.
+
+        Raises:
+            PeerProtocolError: the frame breaks the protocol.
+        """
+        prints = frames.read_prints(frame)
+        if head.kind == frames.PURGE:
+            if head.epoch == self._context.topology.epoch:
+                # Else somebody may have come who was not asked.
+                self._purge(prints, out)
+            return
+        records, damage = self._replica.read(list(prints), out)
+        if prints:
+            self._asked_at[peer] = tick.now
+        is_same = head.epoch == self._context.topology.epoch
+        if damage or self._ownership.lacks or not is_same or not (prints or self._has_delivered(peer)):
+            out.send_peer(peer, self._head(frames.ANSWER, head.batch, frames.CANNOT_READ))
+            return
+        latest = tick.wall_ms - self._grace_ms
+        agreed = bytes(
+            record is None or (fingerprint(key, record) == asked and dead_since(record) <= latest)
+            for (key, asked), record in zip(prints.items(), records, strict=True)
+        )
+        out.send_peer(peer, self._head(frames.ANSWER, head.batch) + agreed)
+
+    def status(self) -> dict[str, int]:
+        """Return by name, as far as there are any, the members without whom nothing can be collected."""
+        return {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
+
+    def _has_delivered(self, asker: NodeIndex) -> bool:
+        return self._deliveries.proven_at >= self._asked_at.get(asker, inf)
+
+    def _due(self, wall_ms: int) -> list[tuple[bytes, float]]:
+        """Return the heads of partitions in which something may be collected, and since when it must have been dead."""
+        found: list[tuple[bytes, float]] = []
+        for head, first in self._trees.first_death.items():
+            owners = self._owners(head)
+            if self._context.me in owners:
+                latest = wall_ms - self._grace_ms * (1 + owners.index(self._context.me))
+                if first <= latest:
+                    found.append((head, latest))
+        return found
+
+    def _owners(self, head: bytes) -> Sequence[NodeIndex]:
+        return self._context.topology.owners[partition_of_key(head)]
+
+    def _is_alone(self, head: bytes) -> bool:
+        return list(self._owners(head)) == [self._context.me]
+
+    def _away(self) -> int:
+        """Return the members (bits) that cannot be asked, this one too if it lacks what it had."""
+        away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
+        return away | self._replica.is_filling << self._context.me
+
+    def _others(self) -> list[NodeIndex]:
+        return [node for node in self._context.topology.state.living() if node != self._context.me]
+
+    def _begin(self, work: Work, out: Effects) -> None:
+        self._background.begin(COLLECTION_JOB, self._context.me, work, out, urgent=False)
+
+    def _look(self, heads: Sequence[bytes]) -> Work:
+        """Read partitions that have no other owner; others are read, and seen to be due, when copies are compared."""
+        for head in heads:
+            yield from self._trees.tree(head)
+        return b""
+
+    def _ask_first(self, heads: Sequence[tuple[bytes, float]], wall_ms: int) -> Work:
+        found: Prints = {}
+        epoch = self._epoch
+        for head, latest in heads:
+            if self._is_alone(head):
+                yield from self._look([head])
+            if len(found) < _MOST_KEYS:
+                yield from self._trees.read_deaths(head, partial(_choose, found, latest))
+        agreed: Prints = {}
+        for part in _parts(found):
+            agreed |= yield from self._ask(part)
+            yield None
+        self._agreed = agreed if epoch == self._epoch else {}
+        return b""
+
+    def _ask_again(self, found: Prints) -> Work:
+        epoch = self._epoch
+        for peer in self._others():
+            self._asked = 1 << peer
+            yield Ask(frames.COLLECT, 0, frames.prints_payload({}), peer)
+        for part in _parts(found):
+            agreed = yield from self._ask(part)
+            if agreed and epoch == self._context.topology.epoch:
+                self._to_purge.append(agreed)
+            yield None
+        return b""
+
+    def _ask(self, prints: Prints) -> Generator[Ask | None, bytes, Prints]:
+        """Return those of ``prints`` that no other member has otherwise."""
+        for peer in self._others():
+            if prints:
+                self._asked = 1 << peer
+                answer = yield Ask(frames.COLLECT, 0, frames.prints_payload(prints), peer)
+                prints = {key: asked for (key, asked), agrees in zip(prints.items(), answer, strict=False) if agrees}
+        self._asked = 0
+        return prints
+
+    def _purge(self, prints: Prints, out: Effects) -> None:
+        """Remove those keys whose records have not changed."""
+        found = {
+            key: record
+            for key, record in zip(prints, self._replica.present(list(prints)), strict=True)
+            if record is not None and fingerprint(key, record) == prints[key]
+        }
+        with suppress(ReadOnly):
+            count = self._replica.forget(list(found), list(found.values()))
+            self._context.metrics.collected_keys_total += count
+            out.commit = out.commit or count > 0
+
+    def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
+        return pack_head(kind, space=0, batch=batch, epoch=self._context.topology.epoch, flags=flags)
+
+
+def _choose(found: Prints, latest: float, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+    """Add to ``found`` what has been dead since ``latest`` or longer, while there is room."""
+    for key, record in pairs:
+        if dead_since(record) <= latest and len(found) < _MOST_KEYS:
+            found[key] = fingerprint(key, record)
+
+
+def _parts(prints: Prints) -> list[Prints]:
+    items = list(prints.items())
+    return [dict(items[at : at + _ASKED_KEYS]) for at in range(0, len(items), _ASKED_KEYS)]

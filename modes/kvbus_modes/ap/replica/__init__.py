@@ -1,0 +1,1 @@
+"""The local AP replica, which stores records and answers coordinators."""

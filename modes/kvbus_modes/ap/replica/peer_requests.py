@@ -1,0 +1,134 @@
+"""What this node's own copy does for its peers: it merges what they write, and answers what they read and scan."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvbus.core.columns import pack_column
+from kvbus.core.metrics import Metrics
+from kvbus.core.tick import Effects
+from kvbus.core.types import Lsn, NodeIndex
+from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
+from kvbus.wire.cbor import dumps
+from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
+from kvbus_modes.ap import frames
+from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.replica.ownership import Ownership, without
+from kvbus_modes.ap.replica.ranges import CANNOT_SAY, collect, partitions_of
+from kvbus_modes.ap.replica.relays import Relays
+from kvbus_modes.ap.replica.store import Kept, Replica
+from kvbus_modes.ap.versions.record import without_values
+
+
+class Serving:
+    """Answers that leave when the disk has what they tell of."""
+
+    def __init__(
+        self, *, replica: Replica, repairs: Repairs, relays: Relays, metrics: Metrics, ownership: Ownership
+    ) -> None:
+        self._relays = relays
+        self._replica = replica
+        self._repairs = repairs
+        self._metrics = metrics
+        self._ownership = ownership
+
+    def write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+        """Merge a WRITE's records; those whose copy here is damaged fail, and are repaired in the background.
+
+        Raises:
+            PeerProtocolError: the frame breaks the protocol; nothing was stored, unless a copy here is damaged.
+        """
+        keys, records = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
+        payload, digest = frame[frames.WRITE_HEAD_BYTES :], frame[HEAD_BYTES : frames.WRITE_HEAD_BYTES]
+        lsn: Lsn | None
+        damaged: list[int] = []
+        kept: Kept = {}
+        try:
+            try:
+                lsn, kept = self._replica.merge_in(keys, records, payload, digest, out)
+            except CorruptionError as error:
+                self._replica.met_damage(error, out)
+                lsn, kept, damaged = self._replica.merge_in_rest(keys, records, out)
+                refused = [keys[index] for index in damaged], [records[index] for index in damaged]
+                self._repairs.after_write(*refused, bool(head.flags & frames.SAW_NOTHING))
+        except ReadOnly:
+            self._acknowledge(peer, head.batch, len(keys), damaged, {}, 0, False, 0.0, out)
+        except ValueError as error:
+            raise PeerProtocolError(str(error)) from error
+        else:
+            if head.flags & frames.COUNTS and (strange := self._ownership.refused(keys, head.epoch)):
+                damaged = sorted({*damaged, *strange})
+            told = kept if head.flags & frames.REPLACES else {}
+            flags = 0 if damaged else self._relays.pass_on(peer, head, frame, keys, kept, out)
+            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), damaged, told, flags)
+            if lsn is None:
+                acknowledge(True, 0.0, out)
+            else:
+                self._replica.when_durable(lsn, acknowledge)
+
+    def read(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
+        """Answer a READ; damaged copies are named as that.
+
+        Raises:
+            PeerProtocolError: the frame breaks the protocol.
+        """
+        keys, path = frames.read_keys(frame), b""
+        flags = head.flags & frames.EXPLAIN if keys else 0
+        if flags:
+            try:
+                path = pack_column([dumps(self._replica.read_path(keys[0]))])
+            except CorruptionError:
+                flags = 0
+        records, damage = self._replica.read(keys, out)
+        if damage and not head.flags & frames.REPAIR:
+            self._repairs.after_read(keys, records)
+        if refused := self._ownership.refused(keys, head.epoch):
+            records, flags = without(records, refused), flags | frames.MOVES
+        if self._replica.is_filling:
+            flags |= frames.MOVES
+        answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.that_fit(records)) + path
+        self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
+
+    def scan(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
+        """Answer a SCAN, or that a copy in its range is damaged.
+
+        Raises:
+            PeerProtocolError: the frame breaks the protocol.
+        """
+        start, end, prefix, limit = frames.read_scan(frame)
+        is_moving = self._replica.is_filling or self._ownership.refuses_one_of(partitions_of(start, end), head.epoch)
+        try:
+            found = CANNOT_SAY if is_moving else collect(self._replica, start, end, prefix, limit)
+        except CorruptionError as error:
+            self._replica.met_damage(error, out)
+            found = CANNOT_SAY
+        flags = frames.EXHAUSTED if found.exhausted else frames.MOVES if is_moving else 0
+        answer = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(found.keys, found.records)
+        self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
+
+    def _acknowledge(
+        self,
+        peer: NodeIndex,
+        batch: int,
+        count: int,
+        damaged: list[int],
+        kept: Kept,
+        flags: int,
+        durable: bool,
+        now: float,
+        out: Effects,
+    ) -> None:
+        failed = damaged if durable else list(range(count))
+        answer = frames.ack_payload(failed)
+        flags = (flags if durable else 0) | (frames.KEPT if kept else 0)
+        if kept:
+            answer += frames.write_payload(list(kept), list(map(without_values, kept.values())))
+        out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + answer)
+
+    def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
+        return pack_head(kind, space=0, batch=batch, epoch=self._ownership.epoch, flags=flags)
+
+
+def _send_if_durable(peer: NodeIndex, answer: bytes, durable: bool, now: float, out: Effects) -> None:
+    if durable:
+        out.send_peer(peer, answer)

@@ -1,0 +1,135 @@
+"""Writes cross the link to another data centre once: one owner there, the relay, passes them on to the others.
+
+Those others owe the coordinator no answer, so this is for writes that near owners can acknowledge by themselves. Where
+a relay does not say that it has passed a write on, the coordinator keeps hints for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from kvbus.core.keyspace import partition_of_key
+from kvbus.core.links import Links
+from kvbus.core.quorum import Requirement, mask_of
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
+from kvbus_modes.ap import frames
+from kvbus_modes.ap.coordinator.write_batch import WriteBatch
+from kvbus_modes.ap.replica.hints import Hints
+
+
+class Relays:
+    """This node's part at both ends of a long link."""
+
+    def __init__(self, links: Links, topology: Topology, hints: Hints, new_batch: Callable[[], BatchId]) -> None:
+        self._links = links
+        self._topology = topology
+        self._hints = hints
+        self._new_batch = new_batch
+        # Whose last acknowledgement said that they pass writes on (bits): no earlier version, no node with a full disk.
+        self._able = 0
+        # By batch and relay: the owners behind it (bits), and the keys.
+        self._open: dict[BatchId, dict[NodeIndex, tuple[int, Sequence[bytes]]]] = {}
+
+    # ── the coordinator ──
+
+    def choose(self, batch: WriteBatch, direct: int, now: float) -> int:
+        """Take the owners that a relay is to serve out of those that ``batch`` awaits; return the relays (bits).
+
+        ``direct`` (bits) are those whose own acknowledgements are wanted.
+        """
+        replicas, links = batch.replicas, self._links
+        there = batch.awaited & links.responsive(now)
+        near = replicas.dc_masks.get(links.dc, 0)
+        if not _is_met_nearby(batch.requirement, near, there):
+            return 0
+        relays = 0
+        for site in replicas.dc_masks.values():
+            able = [node for node in replicas.nodes if (site & ~near & there & self._able) >> node & 1]
+            # Always the same one, so that the writes of a key keep their order.
+            relay = able[links.me % len(able)] if able else None
+            if relay is not None and (behind := site & batch.awaited & ~direct & ~(1 << relay)):
+                self._open.setdefault(batch.id, {})[relay] = behind, batch.versions.located.engine_keys
+                batch.awaited &= ~behind
+                relays |= 1 << relay
+        return relays
+
+    def acknowledged(self, node: NodeIndex, batch: BatchId, flags: int) -> None:
+        """Take the flags of a WRITE_ACK."""
+        if not flags & frames.RELAYS:
+            self.lost([node], batch)
+            return
+        self._able |= 1 << node
+        if (relays := self._open.get(batch)) is not None:
+            relays.pop(node, None)
+            if not relays:
+                del self._open[batch]
+
+    def lost(self, nodes: Sequence[NodeIndex], only: BatchId | None = None) -> None:
+        """Rely on ``nodes`` no longer; they may not have passed on the batch ``only``, or else any that is open."""
+        if not self._able and not self._open:
+            return
+        self._able &= ~mask_of(nodes)
+        for batch in list(self._open) if only is None else self._open.keys() & {only}:
+            relays = self._open[batch]
+            for node in relays.keys() & nodes:
+                self._hints.add(*relays.pop(node))
+            if not relays:
+                del self._open[batch]
+
+    def expired(self, batch: BatchId) -> None:
+        """Stop waiting for the relays of ``batch``."""
+        self.lost(list(self._open.get(batch, ())), batch)
+
+    # ── the relay ──
+
+    def pass_on(
+        self,
+        peer: NodeIndex,
+        head: Head,
+        frame: bytes,
+        keys: list[bytes],
+        kept: Mapping[bytes, bytes],
+        out: Effects,
+    ) -> int:
+        """Give the near owners what was stored of a WRITE, if that asks for it; return the flag for its WRITE_ACK.
+
+        They get this copy's records, not what came: an old value must not travel on behind its tombstone.
+        """
+        topology, links = self._topology, self._links
+        if topology.members[peer].dc == links.dc or head.epoch != topology.epoch:
+            return 0
+        if (
+            not head.flags & frames.PASS_ON
+            or not keys
+            or (partition := partition_of_key(keys[0])) >= topology.partitions
+        ):
+            return frames.RELAYS
+        near = [node for node in topology.owners[partition] if topology.members[node].dc == links.dc]
+        others = mask_of(near) & ~(1 << links.me)
+        self._hints.add(others & ~links.writable(), keys)
+        body = frame[HEAD_BYTES:]
+        if kept:
+            _, came = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
+            records = frames.that_fit([kept.get(key, record) for key, record in zip(keys, came, strict=True)])
+            self._hints.add(others, keys[len(records) :])
+            body = frames.NO_DIGEST + frames.write_payload(keys[: len(records)], list(filter(None, records)))
+        batch, flags = self._new_batch(), head.flags & frames.SAW_NOTHING
+        passed = pack_head(frames.WRITE, space=head.space, batch=batch, epoch=topology.epoch, flags=flags) + body
+        for node in near:
+            if (others & links.writable()) >> node & 1:
+                out.send_peer(node, passed)
+                links.wrote(node, len(passed), batch)
+        return frames.RELAYS
+
+
+def _is_met_nearby(requirement: Requirement, near: int, there: int) -> bool:
+    """Say whether the ``near`` nodes of those that are ``there`` (bits) will do.
+
+    A demand that far ones count towards needs them where a near one fails meanwhile.
+    """
+    if requirement.demanded and any(mask & ~near for mask, _ in requirement.clauses):
+        return False
+    return requirement.met_by(near & there)

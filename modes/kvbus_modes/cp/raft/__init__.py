@@ -1,0 +1,1 @@
+"""The node's Raft replicas: applying entries, snapshots, log retention and leader transfer."""

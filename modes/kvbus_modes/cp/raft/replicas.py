@@ -1,0 +1,377 @@
+"""This node's replicas: Raft groups that are stepped, applied and heard together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from random import Random
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.leader import Timing
+from kvbus.consensus.log import GroupLog
+from kvbus.consensus.messages import Append, AppendAnswer, Output, TakeOver
+from kvbus.core.periods import next_period
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.types import Lsn, NodeIndex
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import HEAD_BYTES, Head
+from kvbus.wire.raft_frames import (
+    unpack_beat_answers,
+    unpack_beats,
+    unpack_message,
+)
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
+from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, deletion, removal
+from kvbus_modes.cp.raft.expiry import Expiry
+from kvbus_modes.cp.raft.leader_transfer import Leaderships
+from kvbus_modes.cp.raft.log_budget import keep_within_budget
+from kvbus_modes.cp.raft.outbox import Outbox
+from kvbus_modes.cp.raft.snapshots import Snapshots
+from kvbus_modes.cp.rebalancing.replica_moves import Moving
+from kvbus_modes.cp.requests.calls import MODE
+from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES, Receipts
+
+TIMING = Timing()
+_LOSS_BITS = 16
+"""Of a learner's number: how often it has lost its votes since the node started."""
+_CHORES_SECONDS = 0.03
+_TOGETHER_BYTES = 32 << 10
+"""So much is applied at once; less waits for the next look at the groups, unless a client waits for it."""
+OnCommitted = Callable[[Group, float, Effects], bool]
+"""Told of a group that is led here and has entries to apply; says whether writes wait for that."""
+OnApplied = Callable[[Group, int, Sequence[list[Outcome]], float, Effects], None]
+"""Told of applied entries: the first one's index, what came of each, and the time."""
+
+
+class Replicas:
+    """All groups that this node is a member of, by number: that of their first partition."""
+
+    def __init__(self, context: ModeContext, on_committed: OnCommitted, on_applied: OnApplied) -> None:
+        self._me = context.me
+        self.engine = context.engine
+        self._links = context.links
+        self._on_committed, self._on_applied = on_committed, on_applied
+        self._outbox = Outbox(context.engine, context.topology)
+        log = context.engine.raft_log
+        self._log = log
+        # The replicas that may have forgotten what they have promised, and of which the log is yet to say so.
+        self._forgetful: dict[int, None] = {}
+        # From when on the log says it of all of them.
+        self._noted: Lsn | None = None
+        self._context = context
+        self.groups: dict[int, Group] = {}
+        self.leaderships = Leaderships(context, self.groups)
+        spaces = [keyspace for keyspace in context.keyspaces.values() if keyspace.mode == MODE]
+        self.snapshots = Snapshots(context.engine, self.groups, spaces, context.topology, context.changes)
+        self._start = context.incarnation << _LOSS_BITS
+        self.moving = Moving(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
+        # Those whose writes are not all durable yet.
+        self._unsynced: dict[int, None] = {}
+        # When the groups are next given the time: all at once, so that heartbeats to one peer share a frame.
+        self.look_at = self._looked_at = 0.0
+        # When that may be at the earliest; most have nothing to do for longer.
+        self._soon = 0.0
+        # When moves and the removal of what has expired go on; while there are none, with the next look.
+        self.chores_at, self._is_moves_turn = inf, False
+        self.wall_ms = 0
+        self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.heads)
+        self._expiry = Expiry(context.engine, self.snapshots.heads, self.corrupt.suspect)
+        self._receipts = Receipts(context.engine, self.snapshots.heads)
+        # Those whose committed entries this node cannot apply.
+        self._held_up: dict[int, None] = {}
+        # Whether all logs together are small enough for more of what cannot be applied.
+        self._has_room = True
+
+    def begin(self, now: float, output: Output) -> None:
+        """Start all replicas; their first elections are counted from now on."""
+        is_forgetful = self._log.lost_votes or self._context.is_filling or self._context.is_copy
+        self.moving.follow(now, output, is_forgetful=is_forgetful)
+        if is_forgetful:
+            self._forgetful = dict.fromkeys(self.moving.with_votes())
+
+    def _new_group(self, number: int, members: Sequence[NodeIndex], place: int, now: float) -> Group:
+        """Take up a replica from the log."""
+        group = self.groups[number] = Group(
+            number,
+            self._me,
+            members,
+            self._log,
+            now,
+            random=Random(f"{self._me} {self._context.incarnation} {number}"),
+            timing=TIMING,
+            start=self._start,
+            place=place,
+        )
+        with suppress(ReadOnly, CorruptionError):
+            self.snapshots.recover(number)
+        return group
+
+    def _log_of(self, number: int, place: int = 0) -> GroupLog:
+        return GroupLog(self._log, number, self._start, place)
+
+    def take(self, tick: Tick, output: Output, out: Effects) -> None:
+        """Take what the disk, the links and the time have brought."""
+        self.wall_ms = tick.wall_ms
+        if tick.persisted is not None or tick.append_failed:
+            self._outbox.waiters.take(tick, out)
+            self.snapshots.committed(tick, out)
+        if tick.append_failed:
+            if self._noted is not None:
+                self._forgetful, self._noted = dict.fromkeys(self.moving.with_votes()), None
+            for group in self.groups.values():
+                group.append_failed(tick.now, output)
+            self._unsynced.clear()
+            self.moving.taking.append_failed()
+            self.moving.giving.append_failed()
+        elif tick.persisted is not None and self._unsynced:
+            for number in [each for each in self._unsynced if each in self.groups]:
+                group = self.groups[number]
+                group.persisted(tick.persisted, tick.now, output)
+                if not group.log.is_unsynced(tick.persisted):
+                    del self._unsynced[number]
+        if tick.is_filling:
+            self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.moving.with_votes()), True
+        if self._forgetful or self._noted is not None:
+            self._note_lost_votes()
+        for peer, is_up in tick.links:
+            if is_up:
+                for group in self.groups.values():
+                    group.reconnected(peer, output)
+        if tick.now >= self.chores_at:
+            self._do_chores(tick.now, output, out)
+        if tick.now >= self.look_at:
+            self._looked_at = tick.now
+            durable, due_at = self.engine.durable_lsn, inf
+            for number, group in self.groups.items():
+                due_at = min(due_at, group.tick(tick.now, output))
+                if group.log.is_unsynced(durable):
+                    self._unsynced[number] = None
+            self._has_room = keep_within_budget(group.log for group in self.groups.values())
+            self.leaderships.give_back(tick.now, output)
+            self.snapshots.send((), tick.now, out)
+            if self.chores_at == inf:
+                self._do_chores(tick.now, output, out)
+            self._look_again(tick.now, due_at)
+
+    def _do_chores(self, now: float, output: Output, out: Effects) -> None:
+        """Go on with what takes long: in short turns, and apart from the looks at the groups."""
+        are_both_due = self.moving.is_busy and self._expiry.is_looking
+        self._is_moves_turn = not self._is_moves_turn
+        if self._is_moves_turn or not are_both_due:
+            self.moving.look(now, output, out)
+        if not (self._is_moves_turn and are_both_due):
+            self._remove_expired(now, output)
+        while self.snapshots.corrupt:
+            self.corrupt.suspect(self.snapshots.corrupt.popitem()[0])
+        for number in self.corrupt.poll(now, output, out):
+            self._held_up.pop(number, None)
+            self.changed(number)
+        is_busy = self._expiry.is_looking or self.moving.is_busy or self.corrupt.is_scanning
+        self.chores_at = now + _CHORES_SECONDS if is_busy else inf
+        self.chores_at = min(self.chores_at, self.moving.taking.due_at())
+
+    def _look_again(self, now: float, due_at: float) -> None:
+        """Choose the time of the next look; the groups have something to do at ``due_at``.
+
+        All nodes of a machine count the same periods, and would stand for election together: each has its own time.
+        """
+        self._soon = next_period(now, TIMING.heartbeat)
+        later = next_period(now, TIMING.quiet)
+        is_busy = due_at < later or self._held_up or self.chores_at < inf
+        self.look_at = self._soon if is_busy else later
+        if now < due_at:
+            self.look_at = min(self.look_at, due_at)
+
+    def _note_lost_votes(self) -> None:
+        """Have the log say which replicas are learners; where the disk is full, as soon as there is room."""
+        if self._forgetful:
+            self._forgetful = {each: None for each in self._forgetful if not self._loses_votes(each)}
+            self._noted = None if self._forgetful else self.engine.applied_lsn
+        if self._noted is not None and self._noted <= self.engine.durable_lsn:
+            self._noted = None
+
+    def _loses_votes(self, number: int) -> bool:
+        """Make a replica a learner; say whether the log has it: a full disk takes no note."""
+        try:
+            if (group := self.moving.with_votes().get(number)) is not None:
+                group.log.lose_votes()
+        except ReadOnly:
+            return False
+        return True
+
+    def heard(self, peer: NodeIndex, head: Head, frame: bytes, now: float, output: Output) -> None:
+        """Take a peer's frame about one group or many.
+
+        Passed over is a group that is not here, and what is said by nobody who has a place in it, or under a topology
+        that this node does not have yet, or that lost replicas have ended.
+        """
+        payload, topology = frame[HEAD_BYTES:], self._context.topology
+        if not topology.state.least <= head.epoch <= topology.epoch:
+            return
+        if head.kind == frames.RAFT:
+            message, number = unpack_message(payload), head.space
+            group = self.groups.get(number)
+            if group is None or not self._has_place(peer, number, head.epoch):
+                return
+            if type(message) is Append and not self._takes(group, message):
+                return
+            if type(message) is not TakeOver or number not in self._held_up:
+                group.step(peer, message, now, output)
+                if type(message) is not AppendAnswer or group.lead is None:
+                    self.changed(number)
+            return
+        found = unpack_beats(payload) if head.kind == frames.BEATS else unpack_beat_answers(payload)
+        for number, message in found:
+            if (group := self.groups.get(number)) is not None and self._has_place(peer, number, head.epoch):
+                group.step(peer, message, now, output)
+
+    def _has_place(self, peer: NodeIndex, number: int, epoch: int) -> bool:
+        """Say whether ``peer`` has a place in the group, and knew so under its topology ``epoch``.
+
+        One that had it before, too, and missed that another node was in it meanwhile, knows only what is old.
+        """
+        topology = self._context.topology
+        if number >= topology.partitions or peer not in topology.raft_voters[number]:
+            return False
+        move = topology.state.moves.get(number)
+        return move is None or move.taker != peer or epoch >= move.epoch
+
+    def _takes(self, group: Group, message: Append) -> bool:
+        """Say whether there is room for a leader's entries."""
+        if group.number in self._held_up and not self._has_room:
+            return False
+        if not message.previous_index:
+            try:
+                if not group.log.applied and message.term >= group.log.term:
+                    # The log is replayed from its start, which must not happen on top of old records.
+                    self.snapshots.drop(group.number)
+                self.snapshots.make_way(group, message.term)
+            except (ReadOnly, CorruptionError) as error:
+                if isinstance(error, CorruptionError):
+                    self.corrupt.suspect(group.number)
+                return False
+        return True
+
+    def perform(self, output: Output, now: float, out: Effects) -> None:
+        """Apply what is due, then send what the groups have to say.
+
+        Many entries at once cost little more than one, and share a sync. Clients that watch keys here wait for each.
+        """
+        is_due = now == self._looked_at or self._context.changes.is_on
+        while output.advanced:
+            advanced, output.advanced = output.advanced, {}
+            for number in advanced:
+                if (group := self.groups.get(number)) is None:
+                    continue
+                # An only replica goes on reading when its disk is full, and could not apply anything then.
+                is_awaited = group.lead is not None and (
+                    not group.lead.followers or self._on_committed(group, now, out)
+                )
+                if is_awaited or group.confirmed or is_due or group.log.fresh_bytes >= _TOGETHER_BYTES:
+                    self.apply(group, now, output, out)
+                elif self._soon < self.look_at:
+                    self.look_at = self._soon
+        if output.messages:
+            self._outbox.send(output.messages, out)
+            output.messages.clear()
+        if output.lacking:
+            self.snapshots.send(output.lacking, now, out)
+            output.lacking.clear()
+        if self.engine.applied_lsn > self.engine.durable_lsn:
+            out.commit = True
+
+    def apply(self, group: Group, now: float, output: Output, out: Effects) -> None:
+        """Do what has been committed, and tell of it."""
+        number, first = group.number, group.log.applied + 1
+        if first > group.applicable:
+            return
+        try:
+            applied = self._store(number, group.log, group.applicable)
+        except (ReadOnly, CorruptionError) as error:
+            if isinstance(error, CorruptionError):
+                self.corrupt.suspect(number)
+            # The group's next tick has it tried again.
+            self._held_up[number] = None
+            self.leaderships.give_way(number, now, output)
+            return
+        self._held_up.pop(number, None)
+        group.log.fresh_bytes = 0
+        self._on_applied(group, first, applied.outcomes, now, out)
+        group.applied(output)
+
+    def tick(self, number: int, now: float, output: Output) -> None:
+        """Have a group ask about new reads at once; with that it may append the entry that admits a learner."""
+        group = self.groups[number]
+        group.tick(now, output)
+        if group.log.is_unsynced(self.engine.durable_lsn):
+            self.changed(number)
+
+    def changed(self, number: int) -> None:
+        """Take note that a group may have written to the log."""
+        self._unsynced[number] = None
+        if self._soon < self.look_at:
+            self.look_at = self._soon
+
+    def serving(self, number: int) -> Group | None:
+        """Return this node's replica of a group, if it has one with data."""
+        return None if self._context.topology.witnesses >> self._me & 1 else self.groups.get(number)
+
+    def is_voter(self, number: int) -> bool:
+        """Say whether this node has a replica of the group that has forgotten nothing."""
+        group = self.groups.get(number)
+        return group is not None and group.log.is_whole and not group.log.learner
+
+    def learners(self) -> int:
+        """Return in how many groups this node lacks votes or data that it had."""
+        return sum(not self.is_voter(number) for number in self.groups)
+
+    def _remove_expired(self, now: float, output: Output) -> None:
+        if self.leaderships.is_witness:
+            return
+        led = [number for number, group in self.groups.items() if group.takes_proposals(now)]
+        number, keys = self._expiry.look(led, self.wall_ms)
+        entry = removal
+        if not keys:
+            number, keys = self._receipts.old(led, self.wall_ms)
+            entry = deletion
+        if keys:
+            # On a full disk they stay until the next look.
+            with suppress(ReadOnly):
+                self.groups[number].propose([entry(keys, self.wall_ms)], output)
+                self.changed(number)
+
+    def leading(self) -> int:
+        """Return how many groups this node leads."""
+        return sum(group.lead is not None for group in self.groups.values())
+
+    def leaders(self) -> dict[int, NodeIndex]:
+        """Return who leads which partition, as far as this node knows."""
+        leaders = {number: group.leader for number, group in self.groups.items() if group.leader is not None}
+        group_of = self._context.topology.raft_group_of
+        return {partition: leaders[number] for partition, number in enumerate(group_of) if number in leaders}
+
+    def leader_changes(self) -> int:
+        """Return how often this node has heard of a leader that it had not followed before."""
+        return sum(group.leader_changes for group in self.groups.values())
+
+    def leaderless(self) -> int:
+        """Return of how many groups this node knows no leader."""
+        return sum(group.leader is None for group in self.groups.values())
+
+    def _store(self, number: int, log: GroupLog, last: int) -> Applied:
+        """Have the data hold what a log's entries do, up to ``last``."""
+        first = log.applied + 1
+        if self.leaderships.is_witness:
+            self._log.apply(number, last, [], [])
+            return Applied({}, [], inf)
+        applied = apply(log.entries(first, last), first, self.engine.multi_get)
+        self._log.apply(number, last, list(applied.records), list(applied.records.values()))
+        self._expiry.note(number, applied.expires_at_ms)
+        if self._context.changes.is_on:
+            self._context.changes.add(key for key in applied.records if len(key) <= MOST_KEY_BYTES)
+        if removed := applied.removed:
+            self.engine.purge(removed)
+        return applied

@@ -1,0 +1,207 @@
+"""Which replicas this node has by the topology, and what becomes of those that come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.log import GroupLog
+from kvbus.consensus.messages import Output
+from kvbus.core.quorum import mask_of
+from kvbus.core.tick import Effects
+from kvbus.core.topology.changes import giver_of, wanted
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.mode import ModeContext
+from kvbus_modes.cp.raft.snapshots import Snapshots
+from kvbus_modes.cp.rebalancing.source import Giving
+from kvbus_modes.cp.rebalancing.target import Copy, Taking
+
+NewGroup = Callable[[int, Sequence[NodeIndex], int, float], Group]
+
+
+class Moving:
+    """Keeps ``groups`` at what the topology says; ``new_group`` takes up a replica from this node's log."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        groups: dict[int, Group],
+        snapshots: Snapshots,
+        new_group: NewGroup,
+        log_of: Callable[[int, int], GroupLog],
+        store: Callable[[int, GroupLog, int], object],
+    ) -> None:
+        topology = self._topology = context.topology
+        self._me, self._links = context.me, context.links
+        self._groups = groups
+        self._snapshots = snapshots
+        self._new_group, self._log_of = new_group, log_of
+        # The taking over that each replica came by, 0 where there was none.
+        self._places: dict[int, int] = {}
+        # The replicas that this start has offered to take over.
+        self._offered: set[int] = set()
+        self._known = context.engine.raft_log.groups
+        self.taking = Taking(context.engine, context.links, snapshots, store, lambda: topology.epoch)
+        self.giving = Giving(context.me, topology, context.engine, groups, snapshots, log_of)
+
+    def follow(self, now: float, output: Output, *, is_forgetful: bool = False) -> list[int]:
+        """Start, stop and change replicas as the topology says; return those that were stopped.
+
+        ``is_forgetful``: this start may have lost votes, so a replica that was not whole begins as a learner.
+        """
+        topology, stopped = self._topology, list[int]()
+        self.giving.follow()
+        self.taking.has_forgotten |= is_forgetful
+        coming = set(wanted(topology.state, self._me))
+        for number in dict.fromkeys(topology.raft_group_of):
+            owners, move = topology.raft_voters[number], topology.state.moves.get(number)
+            place = move.epoch if move is not None and move.taker == self._me else 0
+            if place and number in self._groups and self._places.get(number) != place:
+                # It was given away and comes back, which this node has missed: others have been in its place.
+                self._groups.pop(number).stop(now, output)
+                stopped.append(number)
+            if self._me in owners and number in self._groups:
+                self._groups[number].renew(owners, now, output)
+            elif self._me in owners:
+                # A sole replica has no leader to rebuild it, so it needs its source even after it has lost votes.
+                is_lost = move is None or move.giver is None or (is_forgetful and len(owners) > 1)
+                log = self._log_of(number, place)
+                if is_lost or not place or not log.learner or log.has_taken_over:
+                    self._begin(number, owners, place, now)
+                else:
+                    self._copy(number, place)
+            elif number in coming and number not in self._groups:
+                self._copy(number, 0)
+            elif (
+                number in self._groups
+                or number in self.taking.copies
+                or (number not in self.giving.stopped and self._is_here(number))
+            ):
+                self.taking.copies.pop(number, None)
+                group = self._groups.pop(number, None)
+                if group is not None:
+                    group.stop(now, output)
+                    stopped.append(number)
+                if move is None or move.giver != self._me:
+                    self.giving.left_over[number] = None
+                    continue
+                places = [self._me if owner == move.taker else owner for owner in owners]
+                self.giving.stopped[number] = group or self._new_group(number, places, 0, now)
+                self._groups.pop(number, None)
+        return stopped
+
+    def _begin(self, number: int, owners: Sequence[NodeIndex], place: int, now: float) -> None:
+        """Take part in a group from here on."""
+        self.taking.copies.pop(number, None)
+        self.giving.absent.pop(number, None)
+        self._places[number] = place
+        self._offered.discard(number)
+        self._groups[number] = self._new_group(number, owners, place, now)
+        self._note_takeovers()
+
+    def _note_takeovers(self) -> None:
+        """Record takeovers in the log. Each look repeats this, because a full disk may refuse or undo the record."""
+        for number in self._topology.state.moves:
+            if number in self._groups:
+                with suppress(ReadOnly):
+                    self._groups[number].log.note_takeover()
+
+    def with_votes(self) -> dict[int, Group]:
+        """Return the replicas whose votes count: those that take part, and those that wait for their target."""
+        return self.giving.stopped | self._groups
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether anything comes or goes."""
+        return bool(self.taking.copies or self.giving.left_over)
+
+    def look(self, now: float, output: Output, out: Effects) -> None:
+        """Go on with what comes and what goes."""
+        was_full = bool(self.giving.left_over)
+        for number in self.taking.look(self._sources(), now, out):
+            self._begin(number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now)
+        self._note_takeovers()
+        self.giving.close_idle_snapshot(now)
+        self.giving.remove_some(out)
+        if was_full and not self.giving.left_over:
+            self.follow(now, output)
+
+    def has_copied(self, partition: int) -> bool:
+        """Say whether the replica that belongs to a partition, if any, is here but for its last entries."""
+        is_done = self.taking.has_copied(partition) or self._has_nothing_to_copy(partition)
+        if is_done and self._keeps_quorum(partition):
+            self._offered.add(partition)
+            return True
+        return self._topology.raft_group_of[partition] != partition
+
+    def _has_nothing_to_copy(self, number: int) -> bool:
+        """Return whether this node replaces a force-removed owner, and no remaining owner can supply the data.
+
+        A group of learners, such as one that never had a leader, cannot elect one until every member responds. This
+        node therefore joins as an empty learner. Such an election needs the vote of every member, so the most complete
+        log wins.
+        """
+        copy, owners = self.taking.copies.get(number), mask_of(self._topology.owners[number])
+        if copy is None or copy.is_moving or copy.is_corrupt or not owners & ~self._topology.living:
+            return False
+        return copy.empty_sources != 0 and not owners & self._topology.living & ~copy.empty_sources
+
+    def _keeps_quorum(self, number: int) -> bool:
+        """Return whether a group can still commit once this node is a member.
+
+        An additional member raises the majority, but starts as a learner, which counts only if all members respond.
+        """
+        state, members = self._topology.state, self._topology.raft_voters[number]
+        if any(owner not in state.goal[number] for owner in state.owners[number]):
+            # This node replaces an owner, so the group keeps its size.
+            return True
+        reachable = sum(self._links.reachable() >> member & 1 for member in members)
+        return reachable >= min(len(members), (len(members) + 1) // 2 + 1)
+
+    def has_taken(self, partition: int) -> bool:
+        """Say whether the replica that belongs to a partition, if any, takes part here."""
+        return self._topology.raft_group_of[partition] != partition or partition in self._groups
+
+    def holds_nothing(self) -> bool:
+        """Say whether no replica, nor the rest of one, is here."""
+        return not (self._groups or self.giving.stopped or self.giving.left_over)
+
+    def _is_here(self, number: int) -> bool:
+        if number in self.giving.absent:
+            return False
+        if number in self.giving.left_over or number in self._known() or self._snapshots.has_records(number):
+            return True
+        self.giving.absent[number] = None
+        return False
+
+    def _copy(self, number: int, place: int) -> None:
+        """Begin to copy a replica, unless the rest of an earlier one is yet to be removed."""
+        known, is_moving = self.taking.copies.get(number), self._giver(number) is not None
+        if known is not None and known.place == place:
+            # Its giver may have been given up since.
+            known.is_moving = is_moving
+        elif number not in self.giving.left_over:
+            self.giving.absent.pop(number, None)
+            log = self._log_of(number, place)
+            if log.learner and not log.applied:
+                # The rest of one that was removed by a process that has ended.
+                with suppress(ReadOnly, CorruptionError):
+                    self._snapshots.drop(number)
+            self.taking.copies[number] = Copy(log, place, is_moving=is_moving, is_inherited=number not in self._offered)
+
+    def _sources(self) -> dict[int, Sequence[NodeIndex]]:
+        """Return for each copy the nodes that can supply it; the source of its move, if there is one, comes first."""
+        sources: dict[int, Sequence[NodeIndex]] = {}
+        for number in self.taking.copies:
+            giver = self._giver(number)
+            others = [owner for owner in self._topology.owners[number] if owner not in (giver, self._me)]
+            sources[number] = others if giver is None else [giver, *others]
+        return sources
+
+    def _giver(self, number: int) -> NodeIndex | None:
+        """Return whose replica comes here; None where it is lost, or another one is added."""
+        state = self._topology.state
+        move = state.moves.get(number)
+        return giver_of(state, number) if move is None else move.giver

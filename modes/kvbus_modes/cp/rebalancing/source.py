@@ -1,0 +1,236 @@
+"""Replicas that this node gives away: it answers for their log and data, and removes them when the taker has all.
+
+While the replica still takes part in its group, what is asked for is a copy in advance. Once the topology names the
+taker, this replica has stopped for good: it neither votes nor acknowledges any more, and its last state is final.
+
+A source with corrupt tables refuses snapshots, and the target gets one from another owner. The source still supplies
+its log, term and vote, so the group loses no voter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import accumulate, islice
+from math import inf
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.log import GroupLog
+from kvbus.core.keyspace import AFTER_ALL
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
+from kvbus.core.topology.changes import giver_of
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.engine import Engine
+from kvbus.wire.peer_frames import pack_head
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.snapshots import Sending, Snapshots
+from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, LEADS, MORE, Ask, Entries
+
+_MOST_ENTRIES, _MOST_BYTES = 1024, 1 << 20
+_REMOVED_KEYS = 128
+"""At once: about a millisecond."""
+_PATIENCE_SECONDS = 5.0
+"""How long a taker may be silent before another one has its turn."""
+_CORRUPT_SECONDS = 60.0
+"""How long snapshots of a corrupt group are refused. Then one is tried again, because read errors can be temporary."""
+
+
+class Giving:
+    """``groups`` are those that this node takes part in, ``stopped`` those in whose place another node is by now."""
+
+    def __init__(
+        self,
+        me: NodeIndex,
+        topology: Topology,
+        engine: Engine,
+        groups: Mapping[int, Group],
+        snapshots: Snapshots,
+        log_of: Callable[[int, int], GroupLog],
+    ) -> None:
+        self._me = me
+        self._topology = topology
+        self._engine = engine
+        self._groups = groups
+        self._snapshots = snapshots
+        self._log_of = log_of
+        self.stopped: dict[int, Group] = {}
+        # Of which data are here that this node has no part in any more.
+        self.left_over: dict[int, None] = {}
+        # Those that are known to have nothing here: to look again would take long where much was removed.
+        self.absent: dict[int, None] = {}
+        # Which of the left over is being removed, and what may be left of it: a scan over what is gone would take long.
+        self._removed: int | None = None
+        self._ranges: list[tuple[bytes, bytes]] = []
+        self._sending: tuple[int, NodeIndex, Sending] | None = None
+        self._payload = b""
+        # The groups whose snapshot has met corruption, and when the next one may be tried.
+        self._corrupt: dict[int, float] = {}
+
+    def answer(
+        self,
+        peer: NodeIndex,
+        number: int,
+        asked: Ask,
+        give_way: Callable[[int], object],
+        now: float,
+        out: Effects,
+    ) -> None:
+        """Send a target what it lacks; ``give_way`` has another member lead a group that is about to leave."""
+        group = self.stopped.get(number) or self._groups.get(number)
+        if group is None or not self._has_data_for(group, asked):
+            # After the takeover the target continues as a learner with what it has.
+            move = self._topology.state.moves.get(number)
+            is_final = move is not None and (move.giver, move.taker) == (self._me, peer)
+            self._refuse(peer, number, asked, FINAL * is_final, out)
+            return
+        # An only replica has nobody to lead in its place.
+        leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
+        try:
+            has_more = self._supply(peer, group, asked, LEADS * leads, now, out)
+        except CorruptionError as error:
+            self._close_snapshot()
+            self._corrupt[number] = now + _CORRUPT_SECONDS
+            self._snapshots.corrupt[number] = None
+            out.trace("damaged", reason=str(error))
+            self._refuse(peer, number, asked, LEADS * leads, out)
+            has_more = False
+        if leads and not has_more and giver_of(self._topology.state, number) == self._me:
+            give_way(number)
+
+    def _supply(self, peer: NodeIndex, group: Group, asked: Ask, flags: int, now: float, out: Effects) -> bool:
+        """Send entries or a part of a snapshot, and return whether this node has more to send.
+
+        Raises:
+            CorruptionError: the snapshot cannot be read.
+        """
+        number, log, at = group.number, group.log, asked.last
+        if self._continues(peer, number, asked, now):
+            self._send(peer, number, self._payload, out)
+            return True
+        if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
+            # What is applied is committed, and so the same on both sides.
+            at = asked.applied
+        if number in self._corrupt:
+            # Another owner may have supplied committed entries beyond this log. They supersede it.
+            at = min(at, log.last)
+        # A target without data does not expect entries from a learner.
+        if not log.first - 1 <= at <= log.last or (log.learner and not at):
+            if now < self._corrupt.get(number, -inf):
+                self._refuse(peer, number, asked, flags, out)
+                return False
+            self._begin_snapshot(peer, number, group, now, out)
+            return True
+        log.pin(peer, at, now)
+        entries = log.entries(at + 1, min(log.last, at + _MOST_ENTRIES))
+        if sum(map(len, entries)) > _MOST_BYTES:
+            entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
+        has_more = at + len(entries) < log.last
+        flags |= FINAL * (number in self.stopped) | MORE * has_more | FORGETFUL * bool(log.learner)
+        terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
+        told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
+        self._send(peer, number, told.encode(), out)
+        return has_more
+
+    def _refuse(self, peer: NodeIndex, number: int, asked: Ask, flags: int, out: Effects) -> None:
+        """Tell a target that this node cannot supply the data, so that it asks another owner."""
+        self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | flags, (), ()).encode(), out)
+
+    def _has_data_for(self, group: Group, asked: Ask) -> bool:
+        """Return whether a replica can serve a target. A stopped learner does, as it may have the only last writes."""
+        log = group.log
+        if log.learner and log.is_whole:
+            return group.number in self.stopped and log.applied > 0 and log.last >= asked.applied
+        return log.is_whole
+
+    def follow(self) -> None:
+        """Release the replicas whose targets have everything."""
+        moves = self._topology.state.moves
+        for number in list(self.stopped):
+            if number not in moves or moves[number].giver != self._me:
+                del self.stopped[number]
+                self.left_over[number] = None
+
+    def close_idle_snapshot(self, now: float) -> None:
+        """Close a snapshot whose target has stopped asking, because it keeps obsolete tables on the disk."""
+        if self._sending is not None and now >= self._sending[2].sent_at + _PATIENCE_SECONDS:
+            self._close_snapshot()
+
+    def _close_snapshot(self) -> None:
+        if self._sending is not None:
+            self._sending[2].close()
+            self._sending = None
+
+    def append_failed(self) -> None:
+        """Go on from what the disk has: what was removed last is there again."""
+        self._removed = None
+        for group in self.stopped.values():
+            group.commit = min(group.commit, group.log.durable)
+            group.log.reload()
+
+    def remove_some(self, out: Effects) -> None:
+        """Remove a little of what is left over."""
+        for number in list(self.left_over)[:1]:
+            if number != self._removed:
+                self._removed = number
+                self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.heads(number)]
+            with suppress(ReadOnly):
+                # First the log: nothing may take what is left of the data for what it says is applied.
+                self._log_of(number, 0).remove()
+                out.commit = True
+                if self._purge_some(number):
+                    del self.left_over[number]
+                    self._corrupt.pop(number, None)
+                    self.absent[number], self._removed = None, None
+
+    def _purge_some(self, number: int) -> bool:
+        """Remove some of a group's records, and return whether none is left.
+
+        Raises:
+            ReadOnly: the disk is full.
+        """
+        while self._ranges:
+            start, end = self._ranges[0]
+            try:
+                keys = [key for key, _ in islice(self._engine.scan(start, end), _REMOVED_KEYS)]
+            except CorruptionError:
+                return self._snapshots.drop_unread(number)
+            if keys:
+                self._engine.purge(keys)
+                self._ranges[0] = keys[-1] + b"\0", end
+                return False
+            del self._ranges[0]
+        return True
+
+    def _continues(self, peer: NodeIndex, number: int, asked: Ask, now: float) -> bool:
+        """Say whether the next part of the snapshot under way is what is asked for; it is in ``_payload`` then."""
+        if self._sending is None or self._sending[:2] != (number, peer):
+            return False
+        sending = self._sending[2]
+        sending.sent_at = now
+        sending.group.log.pin(peer, sending.place.last, now)
+        if asked.snapshot == sending.place.last and asked.parts == sending.place.part:
+            return True
+        if asked.snapshot == sending.place.last and asked.parts == sending.place.part + 1 and not sending.is_last:
+            sending.place = sending.place._replace(part=asked.parts)
+            self._payload = b"\1" + sending.next_part(is_small=True)
+            return True
+        self._close_snapshot()
+        return False
+
+    def _begin_snapshot(self, peer: NodeIndex, number: int, group: Group, now: float, out: Effects) -> None:
+        if self._sending is not None:
+            if now < self._sending[2].sent_at + _PATIENCE_SECONDS and not self._sending[2].is_last:
+                # One at a time; the taker asks again.
+                return
+            self._close_snapshot()
+        sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))
+        sending.sent_at = now
+        self._sending = number, peer, sending
+        group.log.pin(peer, sending.place.last, now)
+        self._payload = b"\1" + sending.next_part(is_small=True)
+        self._send(peer, number, self._payload, out)
+
+    def _send(self, peer: NodeIndex, number: int, payload: bytes, out: Effects) -> None:
+        out.send_peer(peer, pack_head(frames.CARRIED, space=number, batch=0, epoch=self._topology.epoch) + payload)

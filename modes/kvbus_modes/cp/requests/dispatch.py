@@ -1,0 +1,339 @@
+"""Operations on their way to their Raft group's leader, here or elsewhere, and back.
+
+===========  =====================================================================================================
+phase        ends when
+===========  =====================================================================================================
+waiting      a leader is known; or refused, definitely, once none was heard of for three election timeouts
+proposed     its entry is committed, and applied here if the outcome hangs on that; or that is unknown: ``timeout``
+reading      a majority has confirmed the leader after the read had come
+forwarded    the leader answers; one that leads no more sends it back, and it waits again. Where a node cannot reach the
+             leader, another member passes it on
+===========  =====================================================================================================
+
+Nobody repeats a write whose outcome is unknown.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import cast
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.messages import Output
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.raft.entries import Outcome, removal
+from kvbus_modes.cp.raft.replicas import TIMING, Replicas
+from kvbus_modes.cp.requests.leader_reads import read_here
+from kvbus_modes.cp.requests.pending import Phase, Reply, Request
+from kvbus_modes.cp.requests.proposals import Proposal, proposed
+
+HOPELESS_SECONDS = 3 * TIMING.election
+_RETRY_SECONDS = 0.02
+
+
+class Requests:
+    """All requests that this node has not answered yet."""
+
+    def __init__(self, links: Links, topology: Topology, replicas: Replicas, new_batch: Callable[[], BatchId]) -> None:
+        self._links = links
+        self._me = links.me
+        self._topology = topology
+        self._replicas = replicas
+        self._new_batch = new_batch
+        self._numbers = count(1)
+        self.open: dict[int, Request] = {}
+        # By group and index.
+        self._proposed: defaultdict[int, dict[int, Proposal]] = defaultdict(dict)
+        self._forwarded: dict[int, Request] = {}
+        # By group, the writes of this tick: together they cost its log and its replicas as much as one.
+        self._writes: dict[int, list[Request]] = {}
+        # The groups with reads for which the leader has not asked the others yet.
+        self.unconfirmed: dict[int, None] = {}
+        # Who led a group of others when it was last asked for.
+        self._hints: dict[int, int] = {}
+
+    def begin(
+        self,
+        asked: Asked,
+        reply: Reply,
+        now: float,
+        output: Output,
+        out: Effects,
+        *,
+        from_peer: bool,
+        waited: float = 0.0,
+    ) -> None:
+        """Take operations that have ``waited`` so many seconds of their time; ``reply`` is called exactly once."""
+        number = next(self._numbers)
+        request = Request(number, asked, now - waited + asked.deadline_ms / 1000, reply, from_peer)
+        self.open[number] = request
+        self._dispatch(request, now, output, out)
+
+    def committed(self, group: Group, now: float, out: Effects) -> bool:
+        """Answer writes whose outcome is known without applying them; say whether others wait for that."""
+        proposals, applicable = self._proposed[group.number], group.applicable
+        for index in sorted(proposals):
+            if index > applicable:
+                break
+            proposal = proposals[index]
+            if proposal.is_blind and group.lead is not None and proposal.term == group.lead.term:
+                one: list[Answer] = [(index, [])]
+                for request in proposal.requests:
+                    if request.number in self.open:
+                        self._settle(request, one * len(request.asked.keys), proposal.term, now, out)
+            elif index > group.log.applied:
+                return True
+            del proposals[index]
+        return False
+
+    def applied(self, group: Group, first: int, outcomes: Sequence[list[Outcome]], now: float, out: Effects) -> None:
+        """Answer the requests whose entries were applied, from ``first`` on."""
+        if proposals := self._proposed[group.number]:
+            for index, found in enumerate(outcomes, first):
+                if (proposal := proposals.pop(index, None)) is not None:
+                    self._conclude(proposal, group.log.term_at(index), found, now, out)
+
+    def _conclude(self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects) -> None:
+        """Answer by an entry of ``term``: another leader's may have taken the proposed one's place."""
+        end = 0
+        for request in proposal.requests:
+            begin, end = end, end + len(request.asked.keys)
+            if request.number not in self.open:
+                continue
+            if proposal.term == term:
+                own: list[Answer] = [
+                    each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
+                ]
+                self._settle(request, request.answers or own, term, now, out)
+            elif request.answers is not None:
+                request.phase, request.retry_at, request.answers = Phase.WAITING, now, None
+            else:
+                message = (
+                    "another node took the lead before the write was agreed on, and nothing was written; try again"
+                )
+                self._fail(request, NoQuorum(message), now, out)
+
+    def read(self, request: Request, now: float, output: Output, out: Effects) -> None:
+        """Answer a read from what is applied here; what has expired is removed before."""
+        if request.number not in self.open:
+            return
+        number, group = request.asked.group, self._replicas.groups[request.asked.group]
+        answers, expired = read_here(self._replicas.engine, request.asked, self._replicas.wall_ms)
+        if isinstance(answers[0], Corrupt) and self._yields_to_intact_replica(group, now, output):
+            request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
+            return
+        if expired and group.takes_proposals(now):
+            with suppress(ReadOnly):
+                index = group.propose([removal(expired, self._replicas.wall_ms)], output)
+                self._replicas.changed(number)
+                request.phase, request.answers = Phase.PROPOSED, answers
+                self._proposed[number][index] = Proposal(group.log.term, [request])
+                return
+        self._settle(request, answers, group.log.term, now, out)
+
+    def _yields_to_intact_replica(self, group: Group, now: float, output: Output) -> bool:
+        """Report that a read met corruption, and return whether another replica is about to lead the group."""
+        self._replicas.corrupt.suspect(group.number)
+        return self._replicas.leaderships.give_way(group.number, now, output) or not group.takes_proposals(now)
+
+    def lost_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
+        """Look for another leader for reads that this node cannot answer any more."""
+        for request in requests:
+            if request.number in self.open:
+                self._dispatch(request, now, output, out)
+
+    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, output: Output, out: Effects) -> None:
+        """Take the leader's answer, or that it is none.
+
+        Raises:
+            PeerProtocolError: the answer is not one to what was asked.
+        """
+        request = self._forwarded.get(head.batch)
+        if request is None or request.peer != peer:
+            return
+        found = frames.read_answer(payload, len(request.asked.keys), head.flags)
+        del self._forwarded[head.batch]
+        self._links.settled(peer)
+        if request.number not in self.open:
+            return
+        number = request.asked.group
+        if not isinstance(found, Moved):
+            self._hints[number] = peer
+            self._settle(request, *found, now, out)
+            return
+        self._hints.pop(number, None)
+        if found.leader is not None and 0 <= found.leader < len(self._topology.members):
+            self._hints[number] = found.leader
+        if found.is_hopeless:
+            request.refused |= 1 << peer
+        request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
+
+    def moved(self, number: int, now: float, output: Output, out: Effects) -> None:
+        """Take note that this node has no replica of a group any more."""
+        for request in [each for each in self.open.values() if each.asked.group == number]:
+            if request.phase is Phase.PROPOSED and request.is_write:
+                self._fail(request, _unknown("the replica has moved to another node"), now, out)
+            elif request.phase is not Phase.FORWARDED:
+                request.answers = None
+                self._dispatch(request, now, output, out)
+
+    def links_lost(self, peers: Sequence[NodeIndex], now: float, output: Output, out: Effects) -> None:
+        """Ask somebody else for reads; what became of writes is unknown."""
+        for batch, request in list(self._forwarded.items()):
+            if request.peer in peers:
+                del self._forwarded[batch]
+                if request.number not in self.open:
+                    continue
+                if request.is_write:
+                    self._fail(request, _unknown("the leader's link was lost"), now, out)
+                else:
+                    self._dispatch(request, now, output, out)
+
+    def sweep(self, now: float, output: Output, out: Effects) -> None:
+        """Give up what is past its deadline or without hope; try again what waits."""
+        for request in list(self.open.values()):
+            if now >= request.deadline:
+                self._give_up(request, "the deadline passed", now, out)
+            elif request.phase is Phase.WAITING:
+                if now >= request.retry_at:
+                    self._dispatch(request, now, output, out)
+            elif request.phase is not Phase.FORWARDED and self._is_hopeless(request.asked.group, now):
+                self._give_up(request, "too few members of the partition can be reached", now, out)
+
+    def proposed(self) -> int:
+        """Return the number of entries that wait for a majority."""
+        return sum(request.phase is Phase.PROPOSED for request in self.open.values())
+
+    def _dispatch(self, request: Request, now: float, output: Output, out: Effects) -> None:
+        request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
+        number = request.asked.group
+        group = self._replicas.serving(number)
+        if group is None and request.is_from_peer:
+            self._finish(request)
+            request.reply(Moved(None, False), 0, now, out)
+        elif group is None:
+            self._forward_to_member(request, now, out)
+        elif group.takes_proposals(now) or (group.lead is not None and not request.is_write):
+            self._serve(request, group, now, output, out)
+        elif self._can_pass_on(request, group.leader):
+            self._forward(request, cast("NodeIndex", group.leader), now, out)
+        elif request.is_from_peer:
+            self._send_back(request, group.leader if group.leader != self._me else None, now, out)
+        elif self._is_hopeless(number, now):
+            # The link to the leader alone may be cut.
+            self._forward_to_member(request, now, out)
+
+    def _can_pass_on(self, request: Request, leader: NodeIndex | None) -> bool:
+        is_reachable = leader is not None and leader != self._me and self._links.reachable() >> leader & 1
+        return bool(is_reachable) and (request.asked.relays or not request.is_from_peer)
+
+    def _serve(self, request: Request, group: Group, now: float, output: Output, out: Effects) -> None:
+        asked = request.asked
+        if not request.is_write:
+            request.phase = Phase.READING
+            group.read(request)
+            self.unconfirmed[asked.group] = None
+        else:
+            self._writes.setdefault(asked.group, []).append(request)
+
+    def propose(self, now: float, output: Output, out: Effects) -> None:
+        """Append what this tick's writes are in their groups' logs, in the order in which they came."""
+        writes, self._writes = self._writes, {}
+        for number, found in writes.items():
+            group = self._replicas.groups[number]
+            requests = [request for request in found if request.number in self.open]
+            if not group.takes_proposals(now):
+                # It has heard of another leader since.
+                for request in requests:
+                    self._dispatch(request, now, output, out)
+            elif requests:
+                self._append(group, requests, now, output, out)
+
+    def _append(self, group: Group, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
+        try:
+            entries, proposals = proposed(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
+            first = group.propose(entries, output)
+        except CorruptionError as error:
+            # Nothing was written, so the requests can keep waiting for the next leader.
+            if not self._yields_to_intact_replica(group, now, output):
+                for request in requests:
+                    self._fail(request, Corrupt(str(error)), now, out)
+            return
+        except ReadOnly as error:
+            # Nothing was written, and another member may have room.
+            gives_way = self._replicas.leaderships.give_way(group.number, now, output)
+            for request in requests:
+                if not gives_way:
+                    self._fail(request, error, now, out)
+                elif request.is_from_peer:
+                    self._send_back(request, None, now, out)
+            return
+        self._replicas.changed(group.number)
+        self._proposed[group.number].update(enumerate(proposals, first))
+        for request in requests:
+            request.phase = Phase.PROPOSED
+
+    def _send_back(self, request: Request, leader: NodeIndex | None, now: float, out: Effects) -> None:
+        self._finish(request)
+        request.reply(Moved(leader, self._is_hopeless(request.asked.group, now)), 0, now, out)
+
+    def _forward_to_member(self, request: Request, now: float, out: Effects) -> None:
+        owners = self._topology.raft_owners[request.asked.group]
+        reachable = self._links.reachable() & ~(1 << self._me | request.refused)
+        asked = [owner for owner in owners if reachable >> owner & 1]
+        hint = NodeIndex(self._hints.get(request.asked.group, -1))
+        if asked:
+            # Where the leader cannot be reached from here, another member may pass the operations on.
+            relays = hint not in asked and (hint >= 0 or self._me in owners)
+            self._forward(request, hint if hint in asked else asked[0], now, out, relays=relays)
+        else:
+            self._give_up(request, "too few members of the partition can be reached", now, out)
+
+    def _forward(self, request: Request, peer: NodeIndex, now: float, out: Effects, *, relays: bool = False) -> None:
+        batch = self._new_batch()
+        request.phase, request.peer = Phase.FORWARDED, peer
+        self._forwarded[batch] = request
+        left_ms = max(1, int((request.deadline - now) * 1000))
+        # Members of an earlier version would take an increment for something else.
+        kind = frames.INCREMENT if request.asked.kind == "incr" else frames.FORWARD
+        head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
+        out.send_peer(peer, head + request.asked.encode(left_ms, relays))
+        self._links.sent(peer, now)
+
+    def _is_hopeless(self, number: int, now: float) -> bool:
+        return now - self._replicas.groups[number].led_at(now) >= HOPELESS_SECONDS
+
+    def _give_up(self, request: Request, cause: str, now: float, out: Effects) -> None:
+        if request.is_write and request.phase is not Phase.WAITING:
+            self._fail(request, _unknown(cause), now, out)
+            return
+        owners = self._topology.raft_voters[request.asked.group]
+        needed = len(owners) // 2 + 1
+        responsive = self._links.responsive(now)
+        alive = sum(responsive >> owner & 1 for owner in owners)
+        error = NoQuorum(f"{cause}, and nothing was done", details={"required": needed, "alive": alive})
+        self._fail(request, error, now, out)
+
+    def _fail(self, request: Request, error: ClientError, now: float, out: Effects) -> None:
+        self._settle(request, [error] * len(request.asked.keys), 0, now, out)
+
+    def _settle(self, request: Request, answers: Sequence[Answer], term: int, now: float, out: Effects) -> None:
+        self._finish(request)
+        request.reply(answers, term, now, out)
+
+    def _finish(self, request: Request) -> None:
+        del self.open[request.number]
+
+
+def _unknown(cause: str) -> RequestTimeout:
+    return RequestTimeout(f"{cause}; the write may still be applied", details={"cause": cause})

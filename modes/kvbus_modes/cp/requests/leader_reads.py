@@ -1,0 +1,61 @@
+"""What a leader reads from its data once the others have confirmed it: keys, or a part of a partition."""
+
+from __future__ import annotations
+
+from struct import pack
+
+from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES
+from kvbus.errors import Corrupt, CorruptionError
+from kvbus.ports.engine import Engine
+from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked
+from kvbus_modes.cp.raft.entries import expiry_of, read_record
+
+_SCAN_BYTES = 1 << 20
+
+
+def read_here(engine: Engine, asked: Asked, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
+    """Answer a ``get`` or a ``scan``, or that what was asked for is damaged; also return keys that have expired."""
+    expired: list[bytes] = []
+    try:
+        if asked.kind == "get":
+            records = engine.multi_get(asked.keys)
+            for key, record in zip(asked.keys, records, strict=True):
+                if record and 0 < expiry_of(record) <= wall_ms:
+                    expired.append(key)
+            found = [read_record(record, wall_ms) for record in records]
+            if asked.values[0] == WITH_LIFE:
+                for record, (_, values) in zip(records, found, strict=True):
+                    if record and values:
+                        values.append(_life(record, wall_ms))
+            return [*found], expired
+        limit = int(asked.expected[0] or b"1")
+        return [_scan(engine, asked.keys[0], asked.values[0] or b"", limit, wall_ms, expired)], expired
+    except CorruptionError as error:
+        return [Corrupt(f"{error}; start the node with an empty data directory")] * len(asked.keys), []
+
+
+def _scan(
+    engine: Engine, start: bytes, prefix: bytes, limit: int, wall_ms: int, expired: list[bytes]
+) -> tuple[int, list[bytes]]:
+    """Return keys, values and what is left of their time in turn, from ``start`` on, and whether these are all.
+
+    The time is a u64 in ms, or empty where the value lives on.
+    """
+    first = start[:ENGINE_HEAD_BYTES] + prefix
+    found: list[bytes] = []
+    size = 0
+    for key, record in engine.scan(max(start, first), min(first + AFTER_ALL, start[:ENGINE_HEAD_BYTES] + AFTER_KEYS)):
+        _, values = read_record(record, wall_ms)
+        if not values:
+            expired.append(key)
+            continue
+        if len(found) == 3 * limit or size > _SCAN_BYTES:
+            return 0, found
+        found += [key, values[0], _life(record, wall_ms)]
+        size += len(key) + len(values[0])
+    return 1, found
+
+
+def _life(record: bytes, wall_ms: int) -> bytes:
+    expiry = expiry_of(record)
+    return pack("<Q", expiry - wall_ms) if expiry else b""

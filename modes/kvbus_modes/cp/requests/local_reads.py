@@ -1,0 +1,211 @@
+"""Linearizable gets from this node's own replica, leader or not, after one round trip for all groups of a tick.
+
+Of up to three replicas, the leader and any other one are a majority. Where both are in the same term after a read has
+come, no later leader was elected before it, and the leader's commit index covers every acknowledged write. So a
+follower asks its leader, a leader its followers, and the data here answer once they are applied up to that index.
+
+Whatever does not go this way is handed back, to be sent to the leader as writes are (:mod:`.requests`).
+
+Source: Ongaro's thesis, 6.4 (ReadIndex); PEER_PROTOCOL.md, "CP frames".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from struct import pack, unpack
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.messages import Output
+from kvbus.core.request import DEADLINE_SHARE, RequestColumns
+from kvbus.core.tick import Effects
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import CorruptionError, PeerProtocolError
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.entries import read_record
+from kvbus_modes.cp.raft.replicas import Replicas
+from kvbus_modes.cp.requests.calls import Calls, by_group
+
+_MOST_REPLICAS = 3
+_PATIENCE_SECONDS = 0.5
+
+HandBack = Callable[[RequestColumns, float, float, Effects], None]
+"""Given gets that are not answered here, when they came, and the time."""
+
+
+@dataclass(slots=True)
+class _Gets:
+    """Gets in ``groups`` that any one of ``peers`` can confirm.
+
+    Once one has, ``indexes`` says how far each group must be applied, and ``wall_ms`` is the leader's clock.
+    """
+
+    columns: RequestColumns
+    keys: Sequence[bytes]
+    groups: list[int]
+    peers: tuple[NodeIndex, ...]
+    begun: float
+    indexes: Sequence[int] = ()
+    wall_ms: int = 0
+
+
+class LocalReads:
+    """``asked`` has gets that wait for a peer's word, ``confirmed`` those that wait for this node's data.
+
+    ``able`` has the peers (bits) that have said on their present link that they know READ_INDEX.
+    """
+
+    def __init__(
+        self,
+        context: ModeContext,
+        replicas: Replicas,
+        calls: Calls,
+        new_batch: Callable[[], BatchId],
+        hand_back: HandBack,
+    ) -> None:
+        self._topology, self._links = context.topology, context.links
+        self._replicas, self._calls = replicas, calls
+        self._new_batch, self._hand_back = new_batch, hand_back
+        self.asked: dict[int, _Gets] = {}
+        self.confirmed: list[_Gets] = []
+        self.able = 0
+
+    def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
+        """Take gets; ``keys`` are their engine keys."""
+        usable = 0 if self._replicas.leaderships.is_witness else self.able & self._links.reachable()
+        shares: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
+        for number, places in by_group(keys, self._topology.raft_group_of).items():
+            groups, chosen = shares.setdefault(self._confirmers(number, usable), ([], []))
+            groups.append(number)
+            chosen += places
+        for peers, (groups, chosen) in shares.items():
+            part, its = (columns, keys) if len(shares) == 1 else (columns.select(chosen), [keys[at] for at in chosen])
+            if not peers:
+                self._hand_back(part, now, now, out)
+                continue
+            batch = self._new_batch()
+            self.asked[batch] = _Gets(part, its, groups, peers, now)
+            frame = self._frame(frames.READ_INDEX, batch, groups)
+            for peer in peers:
+                out.send_peer(peer, frame)
+
+    def _confirmers(self, number: int, usable: int) -> tuple[NodeIndex, ...]:
+        """Return those among ``usable`` (bits) of which each can confirm a read here."""
+        group = self._replicas.groups.get(number)
+        if group is None or group.leader is None or len(self._topology.raft_voters[number]) > _MOST_REPLICAS:
+            return ()
+        if group.lead is None:
+            return (group.leader,) if usable >> group.leader & 1 else ()
+        return tuple(sorted([peer for peer in group.lead.followers if usable >> peer & 1]))
+
+    def serve(self, peer: NodeIndex, batch: int, payload: bytes, out: Effects) -> None:
+        """Tell a peer where this node stands in some groups.
+
+        Raises:
+            PeerProtocolError: the payload names no groups.
+        """
+        told, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
+        for number in _numbers(payload):
+            told += _standing(groups.get(number))
+        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, told))
+
+    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
+        """Take a peer's word.
+
+        Raises:
+            PeerProtocolError: it is not about the groups that were asked for.
+        """
+        gets = self.asked.get(head.batch)
+        if gets is None or peer not in gets.peers:
+            return
+        told = _numbers(payload)
+        if len(told) != 1 + 2 * len(gets.groups):
+            raise PeerProtocolError(f"a READ_INDEX_ANSWER does not tell of {len(gets.groups)} groups")
+        del self.asked[head.batch]
+        if head.epoch == self._topology.epoch:
+            gets.indexes = list(map(self._read_index, gets.groups, told[1::2], told[2::2]))
+        if gets.indexes and all(gets.indexes):
+            gets.wall_ms = told[0] if told[2] else self._replicas.wall_ms
+            self.confirmed.append(gets)
+        else:
+            self._hand_back(gets.columns, gets.begun, now, out)
+
+    def _read_index(self, number: int, term: int, commit: int) -> int:
+        """Return how far a group must be applied here, by another replica's standing; 0 where that proves nothing."""
+        group = self._replicas.groups.get(number)
+        own_term, own_commit = _standing(group)
+        if group is None or own_term != term:
+            return 0
+        if commit > group.commit:
+            if not group.log.has(commit, term):
+                return 0
+            group.commit = commit
+        return commit or own_commit
+
+    def finish(self, now: float, output: Output, out: Effects) -> None:
+        """Answer confirmed gets, but for those whose entries are still on their way to the disk here."""
+        confirmed, self.confirmed = self.confirmed, []
+        for gets in confirmed:
+            self._finish(gets, now, output, out)
+
+    def _finish(self, gets: _Gets, now: float, output: Output, out: Effects) -> None:
+        for number, index in zip(gets.groups, gets.indexes, strict=True):
+            group = self._replicas.groups.get(number)
+            if group is not None and group.log.is_whole:
+                if group.log.applied >= index:
+                    continue
+                if group.log.durable < index:
+                    self.confirmed.append(gets)
+                    return
+                self._replicas.apply(group, now, output, out)
+                if group.log.applied >= index:
+                    continue
+            self._hand_back(gets.columns, gets.begun, now, out)
+            return
+        self._read(gets, now, out)
+
+    def _read(self, gets: _Gets, now: float, out: Effects) -> None:
+        try:
+            records = self._replicas.engine.multi_get(gets.keys)
+        except CorruptionError:
+            for number in gets.groups:
+                self._replicas.corrupt.suspect(number)
+            self._hand_back(gets.columns, gets.begun, now, out)
+            return
+        found = [read_record(record, gets.wall_ms) for record in records]
+        if found.count((0, [])) > records.count(None):
+            # Before anybody is told that a value has expired, the leader has it removed.
+            self._hand_back(gets.columns, gets.begun, now, out)
+        else:
+            self._calls.succeed(gets.columns, found, now - gets.begun, out)
+
+    def sweep(self, now: float, out: Effects, *, everything: bool = False) -> None:
+        """Hand back what has waited for long; ``everything`` where links, members or this node's log have changed."""
+
+        def stays(gets: _Gets) -> bool:
+            seconds = min(_PATIENCE_SECONDS, gets.columns.options.deadline_ms * DEADLINE_SHARE / 1000)
+            if everything or now >= gets.begun + seconds:
+                self._hand_back(gets.columns, gets.begun, now, out)
+                return False
+            return True
+
+        self.asked = {batch: gets for batch, gets in self.asked.items() if stays(gets)}
+        self.confirmed = list(filter(stays, self.confirmed))
+
+    def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:
+        return pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch) + pack(f"<{len(numbers)}Q", *numbers)
+
+
+def _standing(group: Group | None) -> tuple[int, int]:
+    """Return a voter's term, and its commit index if it leads and has committed in that term; zeros otherwise."""
+    if group is None or group.log.learner:
+        return 0, 0
+    return group.log.term, group.commit if group.lead is not None and group.commit >= group.lead.start else 0
+
+
+def _numbers(payload: bytes) -> tuple[int, ...]:
+    if len(payload) % 8:
+        raise PeerProtocolError(f"{len(payload)} bytes are no row of u64")
+    return unpack(f"<{len(payload) // 8}Q", payload)

@@ -1,0 +1,293 @@
+"""Clients where programs use them: after a fork, beside threads, in signal handlers, at the end of a process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Generator
+from copy import copy
+from datetime import timedelta
+from statistics import median
+from typing import Any, cast
+
+import pytest
+
+from kvbus import AsyncClient, Client, Siblings
+from kvbus.errors import ClientError, ConfigError, NoQuorum, RequestTimeout
+from tests.fake_node import FakeNode, FakeStore
+
+
+@pytest.fixture
+def node() -> Generator[FakeNode]:
+    served = FakeNode(FakeStore())
+    yield served
+    served.stop()
+
+
+def test_a_client_that_was_used_before_a_fork_works_in_the_child(node: FakeNode) -> None:
+    code = """
+import os, sys
+from kvbus import Client
+client = Client(sys.argv[1])
+client.put("k", "parent")
+child = os.fork()
+if not child:
+    assert client.get("k").value == b"parent"
+    client.put("k", "child")
+    client.close()
+    sys.exit(0)
+assert os.waitpid(child, 0)[1] == 0
+assert client.get("k").value == b"child"
+"""
+    subprocess.run([sys.executable, "-c", code, node.address], timeout=60, check=True)
+
+
+def test_threads_of_a_forked_child_may_all_begin_with_the_client_at_once(node: FakeNode) -> None:
+    code = """
+import os, sys, threading, time
+from kvbus import Client
+from kvbus.client.sync import client as sync_client
+client = Client(sys.argv[1])
+client.put("k", "v")
+
+def work(seconds):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        client.get_many(["k"] * 1000)
+
+threading.Thread(target=work, args=(1,)).start()
+time.sleep(0.2)
+child = os.fork()
+if not child:
+    # The threads meet while the first one makes the child's own connections.
+    sync_client.getrandbits = lambda bits: time.sleep(0.3) or 0
+    threads = [threading.Thread(target=work, args=(0.1,), daemon=True) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(10)
+    os._exit(any(thread.is_alive() for thread in threads))
+assert os.waitpid(child, 0)[1] == 0
+"""
+    subprocess.run([sys.executable, "-c", code, node.address], timeout=60, check=True)
+
+
+def test_an_async_client_works_in_the_loop_of_a_forked_child_and_names_what_a_second_loop_needs(node: FakeNode) -> None:
+    async def use(client: AsyncClient) -> None:
+        await client.put("k", "v")
+
+    client = AsyncClient(node.address)
+    asyncio.run(use(client))
+    child = os.fork()
+    if not child:
+        code = 1
+        try:
+            asyncio.run(use(client))
+            code = 0
+        finally:
+            os._exit(code)
+    assert os.waitpid(child, 0)[1] == 0
+    with pytest.raises(RuntimeError, match="open one in each loop"):
+        asyncio.run(use(client))
+
+
+def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNode) -> None:
+    with Client(node.address) as client:
+        client.put("k", "v")
+        node.silent = True
+
+        def wait_long() -> None:
+            with pytest.raises(ClientError):
+                client.get("k", deadline_ms=3000)
+
+        slow = threading.Thread(target=wait_long)
+        slow.start()
+        time.sleep(0.1)
+        begun = time.monotonic()
+        with pytest.raises(ClientError):
+            client.get("k", deadline_ms=200)
+        assert time.monotonic() - begun < 2
+        node.silent = False
+        slow.join()
+
+
+@pytest.mark.slow
+def test_a_thread_that_waits_holds_up_no_other(node: FakeNode) -> None:
+    def wait_long() -> None:
+        with pytest.raises(RequestTimeout):
+            client.get("k", deadline_ms=3000)
+
+    with Client(node.address) as client:
+        client.put("k", "v")
+        node.silent = True
+        waiting = threading.Thread(target=wait_long)
+        waiting.start()
+        time.sleep(0.3)
+        node.silent = False
+        took: list[float] = []
+        for _ in range(41):
+            begun = time.monotonic()
+            client.get("k")
+            took.append(time.monotonic() - begun)
+        assert waiting.is_alive()
+        waiting.join()
+    # The one that waits looks at the clock every 25 ms.
+    assert median(took) < 0.015
+
+
+def test_a_thread_that_an_exception_interrupts_leaves_the_network_to_the_others(node: FakeNode) -> None:
+    outcomes: list[ClientError] = []
+
+    def wait() -> None:
+        try:
+            client.get("k", deadline_ms=500)
+        except ClientError as error:
+            outcomes.append(error)
+
+    def interrupt(*_: object) -> None:
+        raise InterruptedError
+
+    client = Client(node.address)
+    client.put("k", "v")
+    node.silent = True
+    other = threading.Timer(0.1, wait)
+    other.daemon = True
+    other.start()
+    previous = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        with pytest.raises(InterruptedError):
+            client.get("k")
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+    other.join(10)
+    assert [type(outcome) for outcome in outcomes] == [RequestTimeout]
+    node.silent = False
+    assert client.get("k").value == b"v"
+    client.close()
+
+
+@pytest.mark.filterwarnings("ignore:Unclosed:ResourceWarning")
+# The garbage collector may run within, and what it calls is interrupted, too.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("is_new", [True, False], ids=["connecting", "connected"])
+def test_a_signal_handler_may_raise_wherever_it_interrupts_the_client(node: FakeNode, is_new: bool) -> None:
+    """A trace function raises where Python runs signals' handlers, too: at the beginning of each function."""
+    left = 0
+
+    def interrupt(*_: object) -> None:
+        nonlocal left
+        left -= 1
+        if left == 0:
+            raise InterruptedError
+
+    for place in range(1, 1000, 7 if is_new else 3):
+        with Client(node.address) as client:
+            if not is_new:
+                client.put("k", "v")
+            left = place
+            try:
+                sys.settrace(interrupt)
+                client.put("k", "w")
+            except InterruptedError:
+                pass
+            finally:
+                sys.settrace(None)
+            if left > 0:
+                break
+            client.put("k", "x")
+            assert client.get("k").value == b"x"
+    assert place > 20
+
+
+def test_a_signal_handler_may_use_the_client_that_it_interrupts(node: FakeNode) -> None:
+    found: list[bytes | None] = []
+    with Client(node.address) as client:
+        client.put("k", "v")
+        previous = signal.signal(signal.SIGALRM, lambda *_: found.append(client.get("k").value))
+        try:
+            for number in range(1, 21):
+                signal.setitimer(signal.ITIMER_REAL, 0.001 * number)
+                while len(found) < number:
+                    client.get("k")
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous)
+    assert set(found) == {b"v"}
+
+
+def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
+    client = Client(node.address)
+    client.put("k", "v")
+    node.silent = True
+    previous = signal.signal(signal.SIGALRM, lambda *_: client.close())
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        with pytest.raises(ClientError, match="the client was closed"):
+            client.get("k")
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+    with pytest.raises(RuntimeError, match="open a new one"):
+        client.get("k")
+
+
+def test_a_program_ends_silently_beside_a_daemon_thread(node: FakeNode) -> None:
+    code = """
+import sys, threading, time
+from kvbus import Client
+client = Client(sys.argv[1])
+def beat():
+    while True:
+        client.put(b"beat", b"1")
+threading.Thread(target=beat, daemon=True).start()
+time.sleep(0.2)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", code, node.address], timeout=60, check=True, capture_output=True, text=True
+    )
+    assert done.stderr == ""
+
+
+@pytest.mark.parametrize("address", ["'127.0.0.1':7400", "${HOST}:7400", "*:7400", "a b:7400", "[::1:7400"])
+def test_an_address_that_cannot_be_used_is_named(address: str) -> None:
+    with pytest.raises(ConfigError, match=r"host|port"):
+        Client(address)
+
+
+@pytest.mark.parametrize("options", [{"keyspace": "\udc80"}, {"ttl_ms": timedelta(minutes=1)}])
+def test_an_option_that_cannot_be_sent_is_refused_and_holds_up_nobody(node: FakeNode, options: Any) -> None:
+    async def use() -> None:
+        async with AsyncClient(node.address) as client, asyncio.timeout(2):
+            with pytest.raises((TypeError, UnicodeEncodeError)):
+                await client.put("k", "v", **options)
+            await client.put("k", "v")
+
+    asyncio.run(use())
+
+
+@pytest.mark.parametrize("options", [{"keyspace": "\udc80"}, {"deadline_ms": None}])
+def test_a_client_is_not_made_with_what_no_operation_could_send(node: FakeNode, options: Any) -> None:
+    for kind in (Client, AsyncClient):
+        with pytest.raises((TypeError, UnicodeEncodeError)):
+            kind(node.address, **options)
+
+
+def test_text_is_stored_as_utf8_and_errors_can_be_pickled(node: FakeNode) -> None:
+    with Client(node.address) as client:
+        client.put("ключ", "é")
+        assert client.get("ключ".encode()).value == "é".encode()
+        client.put_many({"a": "1", "b": "2"}, raise_on_error=True)
+        with pytest.raises(ClientError):
+            client.put_many([("", b"v")], raise_on_error=True)
+        with pytest.raises(TypeError, match="or give a dict"):
+            client.put_many(cast("Any", ["a", "b"]))
+    # A copy is made as by pickle.
+    siblings = copy(Siblings([b"1", b"2"], b"c"))
+    assert (siblings.values, siblings.ctx) == ([b"1", b"2"], b"c")
+    refusal = copy(NoQuorum("no", details={"alive": 1}))
+    assert (refusal.message, refusal.details) == ("no", {"alive": 1})

@@ -1,0 +1,137 @@
+"""CP replicas whose data directory was emptied or restored: they agree on nothing by themselves, and are filled."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import NoQuorum
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
+from kvbus_modes.cp.raft import log_budget
+
+SPACES = {"default": Keyspace(name="default", mode="cp"), "other": Keyspace(name="other", mode="cp")}
+
+
+def cluster(**options: Any) -> World:
+    world = World(3, keyspaces=SPACES, partitions=4, **options)
+    world.settle()
+    world.timeline.run(5)
+    return world
+
+
+def replace_disk(world: World, name: str, disk: MemoryDisk) -> None:
+    """Start a node on another disk, as after a repair."""
+    world.processes[name].disk = disk
+    world.timeline.run(20)
+    world.start(name)
+
+
+def write(world: World, values: dict[bytes, bytes], **options: Any) -> None:
+    with world.client("n3", **options) as client:
+        for key, value in values.items():
+            client.put(key, value)
+
+
+def read(world: World, name: str, keys: list[bytes]) -> dict[bytes, bytes | None]:
+    with world.client(name, deadline_ms=2000) as client:
+        return {key: client.get(key).value for key in keys}
+
+
+def learners(world: World) -> dict[str, object]:
+    return {name: each.node.stats()["cp_learners"] for name, each in world.processes.items() if each.is_up}
+
+
+def entries_kept(world: World, name: str) -> int:
+    mode: Any = world.processes[name].node.modes["cp"]
+    return sum(group.log.last - group.log.first + 1 for group in mode._replicas.groups.values())
+
+
+def bytes_kept(world: World, name: str) -> int:
+    mode: Any = world.processes[name].node.modes["cp"]
+    return sum(group.log.size_bytes for group in mode._replicas.groups.values())
+
+
+def test_a_new_cluster_begins_once_all_members_were_there() -> None:
+    world = World(3, keyspaces=SPACES, partitions=4)
+    world.kill("n3")
+    world.timeline.run(10)
+    with world.client("n1", deadline_ms=1000) as client, pytest.raises(NoQuorum):
+        client.put(b"k", b"v")
+    world.start("n3")
+    world.timeline.run(8)
+    write(world, {b"k": b"v"})
+    assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
+    world.kill("n3")
+    world.timeline.run(5)
+    assert read(world, "n1", [b"k"]) == {b"k": b"v"}
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away(is_restored: bool) -> None:
+    world = cluster()
+    write(world, {b"k": b"old"})
+    world.timeline.run(2)
+    disks = [MemoryDisk(), MemoryDisk()]
+    if is_restored:
+        disks = [deepcopy(world.processes[name].disk) for name in ("n1", "n2")]
+        for disk in disks:
+            disk.stamped = "restored"
+    write(world, {b"k": b"new", b"l": b"1"})
+    world.timeline.run(2)
+    for name in world.names:
+        world.kill(name)
+    for name, disk in zip(("n1", "n2"), disks, strict=True):
+        replace_disk(world, name, disk)
+    world.timeline.run(10)
+    for name in ("n1", "n2"):
+        with world.client(name, deadline_ms=1000) as client:
+            for act in (lambda: client.get(b"k"), lambda: client.put(b"k", b"x")):
+                with pytest.raises(NoQuorum):
+                    act()
+    world.start("n3")
+    world.timeline.run(15)
+    assert read(world, "n1", [b"k", b"l"]) == {b"k": b"new", b"l": b"1"}
+    assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
+
+
+def test_an_emptied_node_gets_what_is_not_in_the_log_and_counts_again() -> None:
+    world = cluster()
+    values = {b"%04d" % number: b"v" * 500 for number in range(1000)}
+    write(world, values)
+    world.timeline.run(2)
+    assert entries_kept(world, "n2") < 4 * 150
+    world.kill("n1")
+    replace_disk(world, "n1", MemoryDisk())
+    write(world, {b"0000": b"new"})
+    world.timeline.run(10)
+    assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
+    world.kill("n2")
+    world.timeline.run(5)
+    assert read(world, "n1", list(values)) == values | {b"0000": b"new"}
+
+
+def test_a_member_that_was_away_for_long_is_filled_while_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_budget, "_MOST_BYTES", 500_000)
+    world = cluster()
+    values = {b"%04d" % number: b"v" * 2000 for number in range(1000)}
+    write(world, {b"gone": b"1"} | dict(list(values.items())[:100]))
+    world.kill("n1")
+    world.timeline.run(3)
+    write(world, values)
+    with world.client("n3") as client:
+        client.delete(b"gone")
+    world.timeline.run(2)
+    assert bytes_kept(world, "n2") <= 500_000
+    assert bytes_kept(world, "n3") <= 500_000
+    world.start("n1")
+    later = dict.fromkeys(list(values)[::7], b"later")
+    write(world, later)
+    world.timeline.run(10)
+    assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
+    world.kill("n3")
+    world.timeline.run(5)
+    assert read(world, "n1", [*values, b"gone"]) == values | later | {b"gone": None}

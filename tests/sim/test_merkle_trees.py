@@ -1,0 +1,102 @@
+"""Hash trees follow all that changes a node's copy, and what goes wrong behind their backs is found in the end."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from kvbus.core.keyspace import AFTER_ALL
+from kvbus.core.merkle import Tree
+from kvbus.sim.process import Process
+from kvbus.sim.world import World as Processes
+from kvbus_modes.ap.repair import merkle_trees
+from tests.sim.copies import store, version
+from tests.sim.test_anti_entropy import are_equal, fill, repair
+from tests.sim.world import World
+
+GRACE_SECONDS = 4.0
+KEYS = [b"k%03d" % number for number in range(100)]
+
+
+def overwrite(world: Processes) -> None:
+    with world.client("n1") as client:
+        client.put_many([(key, b"new") for key in KEYS[:50]])
+
+
+def merge(world: Processes) -> None:
+    world.partition("n1 | n2,n3")
+    world.timeline.run(3)
+    for name in ("n1", "n2"):
+        with world.client(name) as client:
+            client.put_many([(key, name.encode()) for key in KEYS[:50]])
+    world.heal()
+    world.timeline.run(5)
+    with world.client("n3") as client:
+        assert sorted(client.get(KEYS[0], r=1).values) == [b"n1", b"n2"]
+
+
+def remove(world: Processes) -> None:
+    with world.client("n1") as client:
+        for key in KEYS[:50]:
+            client.delete(key)
+    world.timeline.run(4 * GRACE_SECONDS)
+
+
+def expire(world: Processes) -> None:
+    with world.client("n1") as client:
+        client.put_many([(key, b"short") for key in KEYS[:50]], ttl_ms=100)
+    world.timeline.run(4 * GRACE_SECONDS)
+
+
+def followed(process: Process) -> dict[bytes, Tree]:
+    """Return the trees that the node has, each up to date."""
+    mode: Any = process.node.modes["ap"]
+    found: dict[bytes, Tree] = {}
+    for head in mode._replica.changes.followed:
+        for _ in mode._anti_entropy.trees.tree(head):
+            pass
+        found[head] = mode._replica.changes.followed[head].tree
+    return found
+
+
+@pytest.mark.parametrize(("change", "left"), [(overwrite, 100), (merge, 100), (remove, 50), (expire, 50)])
+def test_trees_follow_every_kind_of_change(change: Callable[[Processes], None], left: int) -> None:
+    world = Processes(3, partitions=4, repair_seconds=1.0, tombstone_grace_seconds=GRACE_SECONDS)
+    world.settle()
+    with world.client("n1") as client:
+        client.put_many([(key, b"old") for key in KEYS])
+    world.timeline.run(3)
+    before = {name: followed(process) for name, process in world.processes.items()}
+    change(world)
+    for name, process in world.processes.items():
+        after = followed(process)
+        assert len(after) == 4
+        assert sum(tree.keys for tree in after.values()) == left
+        for head, tree in after.items():
+            assert tree is before[name][head], "it was read anew"
+            whole = Tree()
+            whole.add(process.engine.scan(head, head + AFTER_ALL))
+            assert tree.sums == whole.sums
+
+
+@pytest.mark.parametrize("node", range(3))
+def test_a_difference_behind_a_trees_back_is_found_within_the_time_that_a_tree_may_have(node: int) -> None:
+    world = World(3)
+    world.time.run(1)
+    fill(world, 300)
+    repair(world)
+    world.time.run(5)
+    store(world, node, {b"k000007": version(b"other")})
+    repair(world)
+    world.time.run(5)
+    assert not are_equal(world)
+    world.time.run(merkle_trees.OLD_SECONDS - 20)
+    repair(world)
+    world.time.run(5)
+    assert not are_equal(world)
+    world.time.run(20)
+    repair(world)
+    world.time.run(5)
+    assert are_equal(world)

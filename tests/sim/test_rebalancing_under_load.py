@@ -1,0 +1,87 @@
+"""Moves come to their end, and take all along, while what moves is written all the time."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pytest
+
+from kvbus.consensus import log
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+from kvbus.testing.convergence import digests_converged
+from kvbus_modes.ap.repair import merkle_trees
+from kvbus_modes.ap.replica import tree_changes
+from kvbus_modes.cp.raft import snapshots
+from kvbus_modes.cp.rebalancing.target import Taking
+
+
+@pytest.fixture(autouse=True)
+def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
+    monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 8)
+    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1)
+
+
+def join_under_writes(mode: str, nodes: int) -> None:
+    spaces = {"default": Keyspace(name="default", mode=mode, n=nodes)}
+    world = World(nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2)
+    world.settle()
+    client, values = world.client("n1"), {b"%d" % number: b"" for number in range(300)}
+    client.put_many(values)
+    world.timeline.run(1)
+    added, end = f"n{nodes + 1}", world.timeline.now + 15
+    world.join(added)
+    for turn in count():
+        fresh = {b"%d" % ((8 * turn + number) % 300): b"%d" % turn for number in range(8)}
+        # An only copy takes no write for a moment.
+        for key, reply in zip(fresh, client.put_many(fresh), strict=True):
+            if isinstance(reply, Exception):
+                values.pop(key, None)
+            else:
+                values[key] = fresh[key]
+        world.timeline.run(0.03)
+        assert world.timeline.now < end
+        taker = world.processes.get(added)
+        if taker and taker.is_up and any(taker.index in owners for owners in taker.node.topology.owners):
+            break
+    world.timeline.run(5, until=lambda: not world.is_moving())
+    found = world.client(added).get_many(values)
+    assert [key for key, got in zip(values, found, strict=True) if values[key] not in getattr(got, "values", [])] == []
+
+
+@pytest.mark.parametrize(("mode", "nodes"), [("ap", 1), ("ap", 3), ("cp", 1), ("cp", 3)])
+def test_a_node_takes_over_what_is_written_faster_than_it_is_copied(mode: str, nodes: int) -> None:
+    join_under_writes(mode, nodes)
+
+
+def test_copies_are_compared_where_the_giver_has_lost_its_list_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree_changes, "_MOST_LISTED_KEYS", 2)
+    join_under_writes("ap", 1)
+
+
+@pytest.mark.parametrize("by_snapshot", [True, False])
+def test_a_cp_taker_asks_again_for_what_its_full_disk_took_back(
+    monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
+) -> None:
+    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1 if by_snapshot else 1000)
+    world = World(3, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=2, raft_groups=2)
+    world.settle()
+    world.client("n1").put_many({b"%d" % number: bytes(100) for number in range(300)})
+    world.timeline.run(1)
+    take, taken = Taking.take, count()
+
+    def fill_disk(taking: Taking, *given: Any) -> None:
+        take(taking, *given)
+        if next(taken) == (3 if by_snapshot else 0):
+            world.processes["n4"].disk.capacity_bytes = 0
+
+    monkeypatch.setattr(Taking, "take", fill_disk)
+    world.join("n4")
+    world.timeline.run(5)
+    assert world.processes["n4"].is_read_only
+    world.processes["n4"].disk.capacity_bytes = None
+    world.timeline.run(30, until=lambda: not world.is_moving())
+    assert not world.is_moving()
+    assert digests_converged(world.digests("default")).ok

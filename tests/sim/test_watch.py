@@ -1,0 +1,272 @@
+"""Who watches learns the last state of every key, and never an older one after a newer one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from random import Random
+from typing import cast
+
+import pytest
+
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import client_terms
+from kvbus.client.api.watch import Change, Following, Source, Steps, Told, covers, sources
+from kvbus.client.replies import Fields, Outcome
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ClientError
+from kvbus.plugins import token_dots
+from kvbus.testing.harness.simulated import SimulatedCluster
+
+KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
+
+
+def is_older(one: bytes | None, other: bytes | None) -> bool:
+    return covers(token_dots("ap", other or b""), token_dots("ap", one or b""))
+
+
+class Watcher:
+    """Watches through simulated clients, one step at a time; whom it cannot ask it leaves for another node."""
+
+    def __init__(
+        self, cluster: SimulatedCluster, keyspace: str, prefix: bytes = b"", *, is_initial: bool = True
+    ) -> None:
+        self.cluster, self.keyspace = cluster, keyspace
+        self.changes: list[Change] = []
+        self.is_fresh = False
+        self.beat_seconds = 0.2
+        self._is_initial = is_initial
+        topology = self._topology()
+        self._count = len(cast("Sequence[object]", topology["owners"]))
+        self._told = Told(client_terms(keyspace, 1000), prefix, self._count, is_older)
+        self._following: dict[Source, Steps] = {}
+        self._shunned: list[str] = []
+        self._begun = False
+
+    def _topology(self) -> Fields:
+        return self.cluster.client(deadline_ms=1000).topology()
+
+    def _run(self, source: Source, operations: Sequence[Operation]) -> Sequence[Outcome]:
+        client = self.cluster.client(source.member.name, keyspace=self.keyspace, deadline_ms=1000)
+        return client._many(operations)
+
+    def step(self) -> None:
+        """Learn what there is to be learnt now."""
+        followed = {each for source in self._following for each in source.partitions}
+        self.is_fresh = False
+        if missing := [each for each in range(self._count) if each not in followed]:
+            try:
+                found = sources(self._topology(), self.keyspace, missing, self._shunned)
+            except ClientError:
+                return
+            self._shunned = []
+            for source in found:
+                following = Following(
+                    self._told, source, Operation, self.cluster.now, tells_first=self._is_initial or self._begun
+                )
+                self._following[source] = following.steps(self.beat_seconds)
+        for source, steps in list(self._following.items()):
+            try:
+                operations = next(steps)
+                while operations:
+                    operations = steps.send(self._run(source, operations))
+            except ClientError:
+                del self._following[source]
+                self._shunned.append(source.address)
+        self.changes += self._told.news
+        self._told.news.clear()
+        self.is_fresh = self._begun = (
+            len({each for source in self._following for each in source.partitions}) == self._count
+        )
+
+    @property
+    def state(self) -> dict[bytes, tuple[bytes, ...]]:
+        """What the caller knows."""
+        found = {cast("bytes", change.key): tuple(change.values) for change in self.changes}
+        return {key: values for key, values in found.items() if values}
+
+
+def there_is(cluster: SimulatedCluster, keyspace: str) -> dict[bytes, tuple[bytes, ...]]:
+    found = cluster.client(keyspace=keyspace).scan(with_values=True)
+    return {entry.key: tuple(entry.values) for entry in found}
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+@pytest.mark.parametrize("seed", range(2))
+def test_through_kills_and_cuts_a_watcher_ends_with_what_there_is(keyspace: str, seed: int) -> None:
+    cluster, random = SimulatedCluster(3, KEYSPACES, seed=seed), Random(seed)
+    watcher = Watcher(cluster, keyspace)
+    last: dict[bytes, int] = {}
+    for turn in range(40):
+        name = random.choice(cluster.names)
+        trouble = random.choice(("kill", "cut", "none", "none"))
+        if trouble == "kill" and all(map(cluster.is_up, cluster.names)):
+            cluster.kill(name)
+        client = cluster.client(keyspace=keyspace, deadline_ms=1000)
+        cut = cluster.partition(name) if trouble == "cut" else None
+        for _ in range(5):
+            key = b"k%d" % random.randrange(8)
+            try:
+                if random.random() < 0.2:
+                    client.delete(key)
+                else:
+                    last[key] = turn
+                    client.put(key, b"%d" % turn)
+            except ClientError:
+                continue
+        watcher.step()
+        if cut is not None:
+            cut.end()
+        for each in cluster.names:
+            if not cluster.is_up(each) and random.random() < 0.5:
+                cluster.start(each)
+    for each in cluster.names:
+        if not cluster.is_up(each):
+            cluster.start(each)
+    cluster.wait_converged()
+    for _ in range(30):
+        watcher.step()
+        cluster.sleep(0.1)
+    assert watcher.is_fresh
+    assert watcher.state == there_is(cluster, keyspace)
+    told: dict[bytes, int] = {}
+    for change in watcher.changes:
+        for value in change.values[:1]:
+            assert int(value) >= told.get(cast("bytes", change.key), 0), "an older state came after a newer one"
+            told[cast("bytes", change.key)] = int(value)
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_only_keys_with_the_prefix_are_told_and_what_has_expired(keyspace: str) -> None:
+    cluster = SimulatedCluster(5, KEYSPACES)
+    client = cluster.client(keyspace=keyspace)
+    client.put(b"cart/1", b"beer")
+    watcher = Watcher(cluster, keyspace, b"cart/", is_initial=False)
+    watcher.step()
+    assert watcher.changes == []
+    client.put(b"cart/2", b"crisps", ttl_ms=3000)
+    client.put(b"price/1", b"2")
+    watcher.step()
+    assert [(change.key, change.value) for change in watcher.changes] == [(b"cart/2", b"crisps")]
+    cluster.sleep(4)
+    watcher.step()
+    watcher.step()
+    assert [(change.key, change.value) for change in watcher.changes[1:]] == [(b"cart/2", None)]
+    client.delete(b"cart/1")
+    watcher.step()
+    assert watcher.changes[-1].key == b"cart/1"
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_what_was_written_before_is_told_at_once_though_the_node_that_is_asked_lags(keyspace: str) -> None:
+    cluster = SimulatedCluster(3, KEYSPACES)
+    client = cluster.client(keyspace=keyspace)
+    for number in range(20):
+        client.put(b"%d/rate" % number, b"10")
+        watcher = Watcher(cluster, keyspace, b"%d/" % number)
+        watcher.step()
+        assert watcher.state == {b"%d/rate" % number: (b"10",)}
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_a_watcher_leaves_a_node_whose_disk_is_full(keyspace: str) -> None:
+    cluster = SimulatedCluster(3, KEYSPACES)
+    watcher = Watcher(cluster, keyspace)
+    watcher.step()
+    source, *_ = watcher._following
+    disk = cluster.world.processes[source.member.name].disk
+    disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
+    client, items = cluster.client(keyspace=keyspace), {b"%d" % number: b"x" * 200 for number in range(50)}
+    while any(isinstance(each, ClientError) for each in client.put_many(items)):
+        continue
+    for _ in range(3):
+        watcher.step()
+        cluster.sleep(0.1)
+    assert watcher.is_fresh
+    assert len(watcher.state) == 50
+
+
+def test_a_node_that_was_away_takes_nothing_back_that_was_told() -> None:
+    cluster = SimulatedCluster(3, KEYSPACES)
+    client = cluster.client("n1")
+    client.put_many({b"old": b"1", b"kept": b"1"})
+    cluster.wait_converged()
+    watcher = Watcher(cluster, "default")
+    watcher.step()
+    cut = cluster.partition("n3")
+    client.delete(b"old")
+    client.put(b"new", b"1")
+    watcher.step()
+    told = [*watcher.changes]
+    assert {(change.key, change.value) for change in told[2:]} == {(b"old", None), (b"new", b"1")}
+    cluster.kill("n1")
+    cluster.kill("n2")
+    cut.end()
+    for _ in range(5):
+        watcher.step()
+        cluster.sleep(0.5)
+    assert watcher.is_fresh
+    assert watcher.changes == told
+    cluster.client("n3").delete(b"kept")
+    cluster.start("n1")
+    cluster.start("n2")
+    cluster.wait_converged()
+    for _ in range(5):
+        watcher.step()
+        cluster.sleep(0.5)
+    assert [(change.key, change.value) for change in watcher.changes[len(told) :]] == [(b"kept", None)]
+
+
+def waiting(keyspace: str) -> tuple[SimulatedCluster, list[Mapping[str, object] | None]]:
+    """Return a cluster, and what a client of n1 is told that waits a minute for changes."""
+    cluster = SimulatedCluster(3, KEYSPACES)
+    client, told = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
+    cluster.sleep(1)
+    client.ask({"op": "watch", "ks": keyspace}, told.append, patience=10)
+    cluster.sleep(1)
+    request = {"op": "watch", "ks": keyspace, "position": cast("Fields", told.pop())["position"]}
+    client.ask({**request, "deadline_ms": 60_000}, told.append, patience=60)
+    return cluster, told
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_who_waits_goes_on_waiting_where_members_change_and_no_copy_moves(keyspace: str) -> None:
+    cluster, told = waiting(keyspace)
+    orders, ordered = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
+    cluster.sleep(1)
+    orders.ask({"op": "admin.weigh", "name": "n2", "weight": 2.0}, ordered.append, patience=10)
+    cluster.sleep(5)
+    assert cast("Fields", ordered[0])["ok"]
+    assert told == []
+    cluster.client("n2", keyspace=keyspace).put(b"k", b"1")
+    cluster.sleep(1)
+    assert cast("Fields", told[0])["keys"] == [b"k"]
+
+
+def test_who_waits_at_a_node_without_a_majority_is_sent_elsewhere() -> None:
+    cluster, told = waiting("bank")
+    with cluster.partition("n1"):
+        cluster.sleep(10)
+    assert cast("Mapping[str, Fields]", told[0])["error"]["code"] == "no_quorum"
+
+
+def test_a_watcher_leaves_a_node_that_hangs() -> None:
+    cluster = SimulatedCluster(3, KEYSPACES)
+    watcher = Watcher(cluster, "default")
+    watcher.beat_seconds = 60
+    watcher.step()
+    source, *_ = watcher._following
+    with cluster.pause(source.member.name):
+        begun = cluster.now()
+        watcher.step()
+        assert cluster.now() - begun < 10
+        cluster.client("n2").put(b"k", b"1")
+        watcher.step()
+    assert watcher.state == {b"k": (b"1",)}
+
+
+def test_copies_that_are_being_moved_are_not_watched_if_there_are_others() -> None:
+    nodes = [{"name": f"n{number}", "client": f"tcp://127.0.0.{number}:1", "status": "up"} for number in range(4)]
+    topology = {"nodes": nodes, "owners": [[0, 1, 2], [0, 1, 3]], "moving": [[0, 0, 2], [1, None, 0]]}
+    assert [source.member.name for source in sources(topology, "default", [0, 1], [])] == ["n1"]
+    topology = {"nodes": nodes, "owners": [[0], [0]], "moving": [[0, 0, 2]]}
+    assert [source.partitions for source in sources(topology, "default", [0, 1], [])] == [(0, 1)]

@@ -1,0 +1,34 @@
+"""Long work takes turns."""
+
+from __future__ import annotations
+
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Member, Topology
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus_modes.ap.repair.background import EASY_SECONDS, URGENT_SECONDS, Background, Work
+
+ME = NodeIndex(0)
+
+
+def turns(count: int) -> Work:
+    for _ in range(count):
+        yield None
+    return b""
+
+
+def seconds_of_ten_turns(*, urgent: bool, beside: int) -> float:
+    topology = Topology.first(members=[Member(name="n1", client="", peer="", gossip="")], partitions=2, replicas=1)
+    background, now = Background(links=Links(ME, 1), topology=topology, new_batch=lambda: BatchId(0)), 0.0
+    background.begin("work", ME, turns(10), Effects(), urgent=urgent)
+    for _ in range(beside):
+        background.begin("other", ME, turns(1000), Effects(), urgent=False)
+    while background.peers("work"):
+        now += 0.0001
+        background.proceed(now, Effects())
+    return now
+
+
+def test_urgent_work_does_not_wait_out_the_long_pauses_of_others() -> None:
+    assert seconds_of_ten_turns(urgent=True, beside=2) < 32 * URGENT_SECONDS
+    assert seconds_of_ten_turns(urgent=False, beside=0) >= 10 * EASY_SECONDS

@@ -1,0 +1,67 @@
+"""For which partitions and epochs a node counts as a replica."""
+
+from __future__ import annotations
+
+from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.changes import finished, joined, lost, taken, wanted
+from kvbus.core.types import NodeIndex
+from kvbus_modes.ap.replica.ownership import Ownership
+
+N4 = NodeIndex(3)
+
+
+def member(name: str) -> Member:
+    return Member(name=name, client=name, peer=name, gossip=name)
+
+
+def grown() -> Topology:
+    """Return a topology in which n4 is to take over partitions of three others."""
+    topology = Topology.first(members=[member(f"n{i + 1}") for i in range(3)], partitions=16, replicas=3)
+    topology.renew(joined(topology.state, member("n4"), "v4"))
+    return topology
+
+
+def test_a_taker_counts_for_nothing_until_it_has_what_the_last_owner_had() -> None:
+    topology = grown()
+    taker, partition = Ownership(N4, topology), wanted(topology.state, N4)[0]
+    topology.renew(taken(topology.state, N4, [partition]))
+    giver = topology.state.moves[partition].giver
+    taker.renew()
+    assert taker.lacks == {partition: giver}
+    assert taker.refuses_one_of([partition], topology.epoch)
+    taker.has_taken(partition)
+    assert not taker.refuses_one_of([partition], topology.epoch)
+    topology.renew(finished(topology.state, N4, [partition]))
+    taker.renew()
+    assert not taker.refuses_one_of([partition], topology.epoch)
+
+
+def test_neither_giver_nor_taker_counts_for_requests_from_before_the_move_and_those_who_stay_do() -> None:
+    topology = grown()
+    nodes = [Ownership(NodeIndex(i), topology) for i in range(4)]
+    before, partition = topology.epoch, wanted(topology.state, N4)[0]
+    topology.renew(taken(topology.state, N4, [partition]))
+    giver = topology.state.moves[partition].giver
+    for node in nodes:
+        node.renew()
+    nodes[N4].has_taken(partition)
+    refusing = [i for i, node in enumerate(nodes) if node.refuses_one_of([partition], before)]
+    assert refusing == [giver, N4]
+    other = next(each for each in range(16) if each != partition)
+    assert not nodes[0].refuses_one_of([other], before)
+
+
+def test_nobody_counts_under_a_topology_that_it_does_not_know_or_from_before_a_member_was_given_up() -> None:
+    topology = grown()
+    node, before = Ownership(NodeIndex(0), topology), topology.epoch
+    assert node.refuses_one_of([0], before + 1)
+    topology.renew(lost(topology.state, "n2"))
+    topology.renew(taken(topology.state, N4, wanted(topology.state, N4)[:1]))
+    node.renew()
+    assert node.refuses_one_of(range(16), before)
+    assert not node.refuses_one_of([0], topology.epoch)
+
+
+def test_after_a_restart_no_request_from_before_counts() -> None:
+    topology = grown()
+    assert Ownership(NodeIndex(0), topology).refuses_one_of([0], topology.epoch - 1)

@@ -1,0 +1,22 @@
+"""What a node's own copy does with the records that others send."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.core.tick import Effects
+from kvbus_modes.ap.frames import NO_DIGEST, write_payload
+from kvbus_modes.ap.versions.record import spans
+from tests.sim.copies import version
+from tests.unit.ap.test_merkle_trees import HEADS, new_replica, write
+
+
+@pytest.mark.parametrize("at", [0, 50, 99])
+def test_one_key_that_is_here_among_many_new_ones_is_merged(at: int) -> None:
+    replica = new_replica()
+    keys = [HEADS[0] + b"%03d" % number for number in range(100)]
+    write(replica, [keys[at]], [version(b"own", server=1)])
+    records = [version(b"theirs", server=2)] * len(keys)
+    replica.merge_in(keys, records, write_payload(keys, records), NO_DIGEST, Effects())
+    stored = replica.multi_get(keys)
+    assert [len(spans(record or b"")) for record in stored] == [2 if key == keys[at] else 1 for key in keys]

@@ -1,0 +1,43 @@
+"""Whom ``kvbus autoscale`` asks, and so has leave: members of its own cluster alone."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvbus.autoscale import view
+from kvbus.autoscale.view import Watch
+from kvbus.cli.cluster.autoscale import cluster_watch
+from kvbus.client import Unreachable
+from kvbus.local.folder import ClusterFolder, planned_node
+from tests.fake_node import FakeNode, FakeStore
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(view, "_DEADLINE_MS", 300)
+
+
+def test_another_cluster_at_the_ports_of_a_folder_is_left_alone(tmp_path: Path) -> None:
+    with FakeNode(FakeStore(), cluster="kv") as stranger:
+        stranger.join_cluster([stranger.address], 1)
+        node = planned_node(tmp_path, 0, int(stranger.address.rpartition(":")[2]))
+        Path(node.data_dir).mkdir(parents=True)
+        identity = {"cluster": "kv", "name": "n1", "node_id": "1"}
+        (Path(node.data_dir) / "node.json").write_text(json.dumps(identity), encoding="utf-8")
+        ClusterFolder(tmp_path).write([node])
+        with pytest.raises(Unreachable, match="answers there, not n1"):
+            cluster_watch(tmp_path, None).look()
+
+
+def test_another_cluster_that_came_to_a_given_address_is_left_alone() -> None:
+    with FakeNode(FakeStore(), cluster="ours") as node:
+        node.join_cluster([node.address], 1)
+        watch = Watch(lambda: [node.address])
+        assert watch.look().cluster == "ours"
+    with FakeNode(FakeStore(), address=node.address, cluster="mine") as stranger:
+        stranger.join_cluster([stranger.address], 1)
+        with pytest.raises(Unreachable, match=r"'mine' answers there, not one of 'ours'"):
+            watch.look()

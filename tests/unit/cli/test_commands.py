@@ -1,0 +1,121 @@
+"""The list of commands, their help, and the errors that no command has taken itself."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sysconfig
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from kvbus.cli.error_handling import one_line_for_each_error
+from kvbus.cli.main import app
+from kvbus.errors import ConfigError
+from kvbus.security.new_keys import add_client, make_cluster
+
+
+def shown(*arguments: str) -> str:
+    """Return what a command prints, on one line and without frames."""
+    return " ".join(re.sub("[│╭╮╰╯─]", " ", CliRunner().invoke(app, arguments).output).split())
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("set", "put"),
+        ("GET", "get"),
+        ("help", "--help"),
+        ("DEL", "delete"),
+        ("rm", "delete"),
+        ("ls", "scan"),
+        ("keys", "scan"),
+        ("up", "cluster up"),
+    ],
+)
+def test_a_command_of_another_system_is_answered_with_the_one_that_does_it_here(typed: str, meant: str) -> None:
+    assert f"No such command '{typed}'. Did you mean '{meant}'?" in shown(typed, "a")
+
+
+def test_help_shows_the_defaults() -> None:
+    told = shown("cluster", "up", "--help")
+    assert re.findall(r"\[default: (\w+)\]", told) == ["3", "ap", "7400", "table"]
+
+
+def commands(group: Any, *before: str) -> Iterator[list[str]]:
+    """Give the words of every command under ``group``, and of those that have commands themselves."""
+    yield [*before]
+    for name, command in getattr(group, "commands", {}).items():
+        yield from commands(command, *before, name)
+
+
+def test_help_names_no_types_of_python_and_fits_80_columns(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    kvbus: Any = get_command(app)
+    known = list(commands(kvbus))
+    assert ["cluster", "up"] in known
+    for words in known:
+        kvbus.main([*words, "--help"], "kvbus", standalone_mode=False)
+        told = capsys.readouterr().out
+        assert "Show this message" in told, words
+        assert re.findall(r"<(?:bool|str|path|int|float)\b.*?>", told) == [], words
+        assert [line for line in told.splitlines() if len(line) > 80 or line.endswith("…")] == [], words
+
+
+def test_a_paragraph_of_help_breaks_only_where_the_line_is_full() -> None:
+    told = CliRunner().invoke(app, ["cluster", "up", "--help"], env={"COLUMNS": "200"}).output
+    assert "starts that one again, with its data and, where no option says otherwise, its settings." in told
+
+
+def test_bash_completes_commands_and_options() -> None:
+    kvbus = f"{sysconfig.get_path('scripts')}/kvbus"
+    script = f"""eval "$({kvbus} --show-completion bash)"
+        COMP_WORDS=(kvbus stat) COMP_CWORD=1; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}"
+        COMP_WORDS=(kvbus status --dead) COMP_CWORD=2; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}\""""
+    told = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout
+    assert told.splitlines() == ["status", "--deadline-ms"]
+
+
+@pytest.mark.parametrize(
+    ("error", "line"),
+    [
+        (ConfigError("wrong; do that"), "kvbus: wrong; do that\n"),
+        (PermissionError(13, "Permission denied", "/x"), "kvbus: /x: Permission denied; fix that first\n"),
+        (ValueError("two\nlines"), "kvbus: this is a bug, please report it: ValueError: two lines ("),
+    ],
+)
+def test_each_error_is_one_line(error: Exception, line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="1"), one_line_for_each_error():
+        raise error
+    told = capsys.readouterr().err
+    assert told.startswith(line)
+    assert told.count("\n") == 1
+
+
+def test_ctrl_c_ends_a_command_without_a_word(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="130"), one_line_for_each_error():
+        raise KeyboardInterrupt
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        (["--role", "read"], "name it"),
+        (["--ks", "cart"], "name it"),
+        (["shop", "--replace", "--role", "read"], "shop keeps its role and keyspaces"),
+        (["shop", "--drop-old", "--ks", "cart"], "shop keeps its role and keyspaces"),
+    ],
+)
+def test_keygen_refuses_a_role_where_it_would_give_none(arguments: list[str], told: str, tmp_path: Path) -> None:
+    make_cluster(tmp_path)
+    add_client(tmp_path, "shop", "write", [])
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    assert told in shown("keygen", "--keys", str(tmp_path), *arguments)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before

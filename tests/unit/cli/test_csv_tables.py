@@ -1,0 +1,125 @@
+"""Tables that people bring: their own column names, numbers and encodings; and the table that ``kvbus dump`` writes."""
+
+from __future__ import annotations
+
+from io import BufferedReader, BytesIO
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvbus.cli.transfer.csv_tables import Columns, Entry, table_rows
+from kvbus.cli.transfer.file_formats import entries
+from kvbus.cli.transfer.number_formats import plain_number
+from kvbus.cli.transfer.records import FIELDS, KEYSPACE, BadRecord, Record, Version
+from kvbus.errors import ConfigError
+from kvbus.system.text_files import opened_text
+
+ITEMS = "\nSKU;Name;Größe;Value\n0017;Öl;2,50;x\n0018;Tee;;y\n"
+
+
+def read(content: str | bytes, columns: Columns | None = None, encoding: str | None = None) -> list[Entry]:
+    source = BytesIO(content.encode() if isinstance(content, str) else content)
+    return list(entries(opened_text(BufferedReader(source), encoding), columns or Columns()))
+
+
+def pairs(found: list[Entry]) -> dict[str, str]:
+    records = [entry for _, entry in found if isinstance(entry, Record)]
+    assert len(records) == len(found)
+    return {record.key.decode(): record.versions[0].value.decode() for record in records}
+
+
+def test_the_user_names_the_columns_of_keys_and_values() -> None:
+    assert pairs(read(ITEMS, Columns("SKU", "Name", True))) == {"0017": "Öl", "0018": "Tee"}
+    assert pairs(read(ITEMS, Columns("sku", "größe", True))) == {"0017": "2,50", "0018": ""}
+    assert pairs(read(ITEMS, Columns(key="Name", skips_others=True))) == {"Öl": "x", "Tee": "y"}
+
+
+@pytest.mark.parametrize(
+    ("columns", "reason"),
+    [
+        (Columns("SKU", "Name"), "a column 'Größe'.*--skip-others"),
+        (Columns("SKU", "Price", True), "no column 'Price'.*: SKU, Name, Größe, Value"),
+        (Columns("Nr", "Name", True), "no column is called 'Nr'; line 1 is: *SKU;Name"),
+        (Columns("Name", "Name", True), "no column"),
+        (Columns(), "neither JSON nor a table's header.*--key and --value"),
+    ],
+)
+def test_a_column_is_never_guessed(columns: Columns, reason: str) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        read(ITEMS.lstrip(), columns)
+
+
+def test_two_columns_of_one_name_are_refused() -> None:
+    with pytest.raises(ConfigError, match="two columns for the value"):
+        read("key,value,Value\na,1,2\n")
+
+
+def test_a_text_in_another_encoding_is_read_when_that_is_named() -> None:
+    for encoding in ("windows-1252", "macintosh", "utf-8"):
+        found = read(ITEMS.encode(encoding), Columns("SKU", "Name", True), encoding)
+        assert pairs(found) == {"0017": "Öl", "0018": "Tee"}
+    marked = ITEMS.encode("utf-8-sig")
+    assert pairs(read(marked, Columns("SKU", "Name", True), "windows-1252")) == {"0017": "Öl", "0018": "Tee"}
+    with pytest.raises(ConfigError, match="if 'KU;Name;Größe;Value' is right, load it with --encoding windows-1252"):
+        read(ITEMS.encode("windows-1252"), Columns("Größe", "Name", True))
+
+
+def test_a_first_line_may_be_long() -> None:
+    assert pairs(read(f"key,value\na,{'x' * 200_000}\n"))["a"] == "x" * 200_000
+    with pytest.raises(ConfigError, match="line 1 is neither JSON nor a table's header"):
+        read("x" * 200_000)
+
+
+@pytest.mark.parametrize("key", ["1.23E+15", "1,23E+15", "9E+20"])
+def test_a_key_that_a_spreadsheet_has_shortened_is_refused(key: str) -> None:
+    [(line, problem)] = read(f"key;value\n{key};x\n")
+    assert isinstance(problem, BadRecord)
+    assert (line, "a spreadsheet has shortened" in str(problem)) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("1234567", "1,234,567", "1.234.567", "1 234 567", "1\u00a0234\u00a0567", "1\u202f234\u202f567", "1’234’567"),
+        *("1,234,567.00", "1.234.567,00", "1234567,0", "12,34,567", " 1234567 "),
+    ],
+)
+def test_a_number_is_read_as_its_country_writes_it(text: str) -> None:
+    assert float(plain_number(text)) == 1_234_567
+
+
+@pytest.mark.parametrize("text", ["60.000", "60,000", "1.234", "123,456"])
+def test_a_number_that_may_be_two_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match=f"{text} may be .* or .*; write it without"):
+        plain_number(text)
+
+
+@pytest.mark.parametrize("text", ["1,23,4", "1.2.3", "12.34,56,78", "x", "1,234.567,8", ""])
+def test_what_is_no_number_stays_as_it_is(text: str) -> None:
+    assert plain_number(text) == text
+
+
+versions = st.builds(Version, st.binary() | st.text().map(str.encode), st.none() | st.integers(1, 1 << 46))
+keys = st.binary(min_size=1) | st.text(min_size=1).map(str.encode)
+
+
+@given(st.lists(st.builds(Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1))))
+def test_a_table_of_records_is_read_as_it_was(records: list[Record]) -> None:
+    columns = (KEYSPACE, *FIELDS)
+    table = ",".join(columns) + "\n" + table_rows(columns, records)
+    assert [entry for _, entry in read(table)] == records
+
+
+@pytest.mark.parametrize("text", ["=1+1", "@SUM(A1)", "+cmd", "-x", "\tx", "1E+20", " "])
+def test_a_text_that_a_spreadsheet_would_change_is_written_as_base64(text: str) -> None:
+    for record in (Record(text.encode(), (Version(b"v", None),)), Record(b"k", (Version(text.encode(), None),))):
+        row = table_rows(FIELDS, [record])
+        assert text not in row.split(",")
+        assert [entry for _, entry in read(f"{','.join(FIELDS)}\n{row}")] == [record]
+
+
+def test_a_table_that_ends_within_quotes_says_where_they_began() -> None:
+    whole, (line, problem) = read('key,value\na,1\nb,"2\nc,3\n')
+    assert whole == (2, Record(b"a", (Version(b"1", None),)))
+    assert (line, str(problem)) == (3, "a quote is opened here and never closed; close it, or get the whole file")

@@ -1,0 +1,49 @@
+"""What ``kvbus load`` makes of the exports of etcd and Consul."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvbus.cli.transfer.file_formats import entries
+from kvbus.cli.transfer.records import BadRecord, Record, Version
+
+HEADER = {"cluster_id": 14841639068965178418, "member_id": 10276657743932975437, "revision": 4, "raft_term": 2}
+CART = {"key": "Y2FydA==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "YXBwbGU="}
+EMPTY = {"key": "/w==", "create_revision": 3, "mod_revision": 4, "version": 2, "lease": 7587869}
+STORED = [Record(b"cart", (Version(b"apple", None),)), Record(b"\xff", (Version(b"", None),))]
+
+
+def read(text: str) -> tuple[list[Record | BadRecord], list[str]]:
+    notes: list[str] = []
+    return [entry for _, entry in entries(text.splitlines(keepends=True), note=notes.append)], notes
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_an_export_of_etcd_is_loaded(indent: int | None) -> None:
+    found, notes = read(json.dumps({"header": HEADER, "kvs": [CART, EMPTY], "count": 2}, indent=indent) + "\n")
+    assert found == STORED
+    assert ["--ttl-ms" in note for note in notes] == [True]
+    assert read(json.dumps({"header": HEADER})) == ([], [])
+
+
+def test_what_an_export_of_etcd_lacks_is_told() -> None:
+    found, _ = read(json.dumps({"header": HEADER, "kvs": [CART], "more": True, "count": 9}))
+    assert found[0] == STORED[0]
+    assert "etcd had 9 keys, and 1 are here" in str(found[1])
+    [problem], _ = read(json.dumps({"header": HEADER, "kvs": [{"key": "Y2FydA=="}], "count": 1}))
+    assert "--keys-only" in str(problem)
+
+
+@pytest.mark.parametrize("indent", [None, "\t"])
+def test_an_export_of_consul_is_loaded(indent: str | None) -> None:
+    exported = [
+        {"key": "cart", "flags": 0, "value": "YXBwbGU="},
+        {"key": "shop/", "flags": 0, "value": "", "namespace": "default", "partition": "default"},
+        {"key": "bad", "flags": 0, "value": "apple!"},
+    ]
+    found, notes = read(json.dumps(exported, indent=indent))
+    assert found[:2] == [STORED[0], Record(b"shop/", (Version(b"", None),))]
+    assert "the value of bad is not Base64" in str(found[2])
+    assert "Consul" in notes[0]

@@ -1,0 +1,190 @@
+"""What ``kvbus load`` makes of the files that people have: their forms, encodings and mistakes."""
+
+from __future__ import annotations
+
+import gzip
+from io import BufferedReader, BytesIO
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvbus.cli.transfer.file_formats import entries
+from kvbus.cli.transfer.records import BadRecord, Record, Version, record_line
+from kvbus.errors import ConfigError
+from kvbus.system.text_files import opened_text
+
+PEAR = ("pear", "2.50", None)
+PLUM = ("plum", "a, b", 60_000)
+
+
+def read(content: bytes) -> tuple[list[tuple[str, str, int | None]], dict[int, str]]:
+    """Return the file's pairs, and its problems by line."""
+    found: list[tuple[str, str, int | None]] = []
+    problems: dict[int, str] = {}
+    for line, entry in entries(opened_text(BufferedReader(BytesIO(content)))):
+        if isinstance(entry, BadRecord):
+            problems[line] = str(entry)
+        else:
+            found += [(entry.key.decode(), version.value.decode(), version.ttl_ms) for version in entry.versions]
+    return found, problems
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"key": "pear", "value": 2.50}\n{"key": "plum", "value": "a, b", "ttl_ms": 60000}\n',
+        '{"key": "pear", "value": 2.50}\n\n  \n{"Key": "plum", "VALUE": "a, b", "TTL_ms": 60000}',
+        '[{"key": "pear", "value": 2.50}, {"key": "plum", "value": "a, b", "ttl_ms": 60000}]',
+        '[\n{"key": "pear", "value": 2.50},\n{"key": "plum", "value": "a, b", "ttl_ms": 60000}\n]\n',
+        '{\n  "key": "pear",\n  "value": 2.50\n}\n{\n  "key": "plum", "value": "a, b", "ttl_ms": 60000\n}\n',
+        'key,value,ttl_ms\npear,2.50,\nplum,"a, b",60000\n',
+        "Key;Value;TTL ms\npear;2.50\n;;\nplum;a, b;60000.0\n",
+        "ttl_ms\tvalue\tkey\n\t2.50\tpear\n6E+04\ta, b\tplum\n",
+        'Fruit of May\n\nkey, value, ttl_ms\npear, 2.50,\nplum, "a, b", 60000\n',
+    ],
+)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_files_form_does_not_matter(text: str, encoding: str) -> None:
+    for ends in ("\n", "\r\n"):
+        content = text.replace("\n", ends).encode(encoding)
+        assert read(content) == read(gzip.compress(content)) == ([PEAR, PLUM], {})
+
+
+def test_an_object_holds_a_value_for_each_key() -> None:
+    for text in (b'{"a": "1", "b": {"c": 2.0}}', b'{\n  "a": "1",\n  "b": {\n    "c": 2.0\n  }\n}\n'):
+        assert read(text) == ([("a", "1", None), ("b", '{"c":2.0}', None)], {})
+
+
+def test_an_object_of_keys_is_the_whole_file() -> None:
+    objects = '{\n  "name": "pear",\n  "price": 2\n}\n'
+    assert read(objects.encode())[0] == [("name", "pear", None), ("price", "2", None)]
+    with pytest.raises(ConfigError, match="line 1 begins an object that is no record, and more follows"):
+        read(objects.encode() * 2)
+    record = '{\n  "key": "pear",\n  "value": 2.50\n}\n'
+    assert read((record + objects).encode()) == (
+        [PEAR],
+        {5: 'there is no field \'name\'; write {"key": "…", "value": …}, and ttl_ms where the value is to end'},
+    )
+
+
+def test_an_object_that_may_be_a_record_or_hold_keys_is_named_as_that() -> None:
+    found, problems = read(b'{\n  "colour": "red",\n  "value": "1"\n}\n')
+    assert (found, list(problems)) == ([], [1])
+    assert "'value' may be a key or the field of a record, which has no field 'colour'" in problems[1]
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        ('"plain"', "plain"),
+        ('{"a": [1, null, "é", true]}', '{"a":[1,null,"é",true]}'),
+        ("null", "null"),
+        ("2.50", "2.50"),
+        ("3.14159265358979323846", "3.14159265358979323846"),
+        ("[1e400, -0, 1E5]", "[1e400,-0,1E5]"),
+        ("9" * 5000, "9" * 5000),
+    ],
+)
+def test_a_value_is_text_or_compact_json_with_the_files_numbers(value: str, stored: str) -> None:
+    assert read(f'{{"key": "k", "value": {value}}}\n'.encode()) == ([("k", stored, None)], {})
+
+
+def test_siblings_and_bytes_have_fields_of_their_own() -> None:
+    content = b'{"key_b64": "/w==", "siblings": [{"value": "x"}, {"value_b64": "AP8=", "ttl_ms": 5}]}'
+    [(line, record)] = entries(opened_text(BufferedReader(BytesIO(content))))
+    assert (line, record) == (1, Record(b"\xff", (Version(b"x", None), Version(b"\0\xff", 5))))
+
+
+@given(
+    st.binary(min_size=1) | st.text(min_size=1).map(str.encode),
+    st.lists(st.tuples(st.binary() | st.text().map(str.encode), st.none() | st.integers(1, 1 << 46)), min_size=1),
+)
+def test_what_dump_writes_is_read_as_it_was(key: bytes, versions: list[tuple[bytes, int | None]]) -> None:
+    record = Record(key, tuple(Version(*each) for each in versions))
+    line = record_line(record)
+    assert line.count(b"\n") == 1
+    for lines in (1, 2):
+        found = list(entries(opened_text(BufferedReader(BytesIO(line * lines)))))
+        assert found == [(number, record) for number in range(1, lines + 1)]
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("nope", "not JSON"),
+        ("[]", '{"key": "…", "value": …}'),
+        ('{"key": "k"}', '{"key": "…", "value": …}'),
+        ('{"key": "k", "value": "1",}', "column 27"),
+        ('{"key": 1, "value": 2}', "key must be text"),
+        ('{"key": "", "value": 2}', "at least one"),
+        ('{"key": "\\ud800", "value": 2}', "surrogate"),
+        ('{"key": "k", "value": 2, "tll_ms": 5}', "no field 'tll_ms'"),
+        ('{"key": "k", "value": 2, "value": 3}', "'value' stands there twice"),
+        ('{"key": "k", "value": 2, "Value": 3}', "twice"),
+        ('{"key": "k", "value": 2, "value_b64": "AA=="}', "exclude each other"),
+        ('{"key": "k", "value_b64": "§"}', "not Base64"),
+        ('{"key": "k", "siblings": []}', "siblings stand"),
+        ('{"key": "k", "siblings": ["x"]}', "a sibling has"),
+        ('{"key": "k", "value": "x", "ttl_ms": 0}', "ttl_ms must be .* not 0"),
+        ('{"key": "k", "value": "x", "ttl_ms": 1.5}', "ttl_ms must be .* not 1.5"),
+        ('{"key": "k", "value": "x", "ttl_ms": "1,000"}', "1,000 may be 1 or 1000"),
+        ('{"key": "k", "value": "x", "ttl_ms": "60.000"}', "60.000 may be 60 or 60000"),
+        ("[" * 100_000, "nested too deeply"),
+    ],
+)
+def test_a_bad_line_is_named_and_all_others_are_read(line: str, reason: str) -> None:
+    found, problems = read(f'{{"key": "a", "value": "1"}}\n{line}\n{{"key": "b", "value": "2"}}\n'.encode())
+    assert found == [("a", "1", None), ("b", "2", None)]
+    with pytest.raises(BadRecord, match=reason):
+        raise BadRecord(problems.pop(2))
+    assert not problems
+
+
+def test_a_point_in_a_number_of_json_never_divides_thousands() -> None:
+    assert read(b'{"key": "k", "value": "x", "ttl_ms": 60.000}') == ([("k", "x", 60)], {})
+
+
+def test_another_encoding_is_named_as_that() -> None:
+    for text in ('{"key": "a", "value": "1"}\n{"key": "b", "value": "é"}\n', "key,value\na,1\nb,é\n"):
+        number = text.count("\n")
+        assert read(text.encode("latin-1")) == (
+            [("a", "1", None)],
+            {
+                number: "byte 0xe9 is no text in the file's encoding; if 'é' is right, load it with --encoding "
+                "windows-1252, else with another one, or save it as UTF-8"
+            },
+        )
+
+
+def test_a_bad_row_of_a_table_is_named_by_its_line() -> None:
+    found, problems = read(b'key,value\na,"1\n1"\nb\nc,2,3\n,4\n"d"x,5\ne,6\n')
+    assert found == [("a", "1\n1", None), ("e", "6", None)]
+    assert list(problems) == [4, 5, 6, 7]
+    assert "the row has no value; end it with the separator" in problems[4]
+    assert "'3' stands under no column" in problems[5]
+
+
+def test_a_file_that_was_cut_off_is_named_as_that() -> None:
+    found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "value": "2"}\n')
+    assert (len(found), problems) == (2, {2: "the array has no end; the file may have been cut off"})
+    found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "va')
+    assert (len(found), list(problems)) == (1, [2])
+    packed = gzip.compress(b"".join(b'{"key": "%d", "value": "1"}\n' % n for n in range(99_999)))
+    found, problems = read(packed[: len(packed) // 2])
+    assert found
+    assert [reason for reason in problems.values() if "damaged from here on" in reason]
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"hello\nworld\n", "line 1 is neither JSON nor a table's header"),
+        (b"key\na\n", "no column value"),
+        (b"key,value,colour\na,1,red\n", "a column 'colour'"),
+        (b"PK\x03\x04" + bytes(99), "save it as CSV"),
+    ],
+)
+def test_a_file_in_no_known_form_is_refused_as_a_whole(content: bytes, reason: str) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        read(content)

@@ -1,0 +1,140 @@
+"""What members say of each other, put together: who is away, which keys are refused, which copies are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pytest
+
+from kvbus.cli.connection import NodeView, node_views
+from kvbus.cli.status.findings import findings, replica_set
+from kvbus.cli.status.guarantees import seen_by_reads
+from kvbus.cli.status.survey import Account, Survey, agreed, lost_links, wrong_clocks
+
+NAMES = ("n1", "n2", "n3")
+AP = {"mode": "ap", "n": 3, "r": 2, "w": 2, "availability": "always"}
+
+
+def view(name: str, status: str = "up", witnesses: tuple[str, ...] = (), link: str = "up") -> NodeView:
+    return NodeView(name, "tcp://h:1", "dc1", "r1", 1.0, status, witnesses, link)
+
+
+def account(
+    name: str,
+    linked: tuple[str, ...] = NAMES,
+    leaders: tuple[int | None, ...] = (0, 1),
+    stats: Mapping[str, int] | None = None,
+) -> Account:
+    nodes = [{"name": each, "dc": "dc1", "rack": "r1", "weight": 1.0, "client": "tcp://h:1"} for each in NAMES]
+    topology = {
+        "epoch": 1,
+        "nodes": [
+            each | {"status": "up" if each["name"] in linked else "down", "gossip_status": "up"} for each in nodes
+        ],
+        "owners": [[0, 1, 2], [2, 1, 0]],
+        "leaders": leaders,
+    }
+    return Account({"node": name}, topology, stats or {"answered_total": 0}, node_views(topology, "tcp://h:1"))
+
+
+def told(keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: Account) -> list[str]:
+    """Return what is found wrong; members without an account do not answer."""
+    given = {str(each.hello["node"]): each for each in accounts}
+    all_accounts = {name: given.get(name, Account()) for name in NAMES}
+    found = Survey("n1", {"keyspaces": keyspaces}, accounts[0].topology, members, all_accounts)
+    return [each.message for each in findings(found)]
+
+
+def test_the_state_of_a_member_is_what_most_say() -> None:
+    lone = [view("n1"), view("n2", "suspect", ("n1",)), view("n3", "suspect", ("n1",))]
+    others = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
+    for views in ([lone, others, others], [others, lone, others], [others, others, lone]):
+        assert agreed(lone, views) == others
+
+
+def test_both_halves_of_a_split_cluster_are_up_and_lack_links() -> None:
+    east = [view("n1"), view("n2", "down", link="down"), view("n3", "down")]
+    west = [view("n1", "down", link="down"), view("n2"), view("n3", "down")]
+    assert [node.status for node in agreed(east, [east, west])] == ["up", "up", "down"]
+    assert lost_links({"n1": east, "n2": west}) == {"n1": ["n2"]}
+
+
+def test_a_member_that_few_know_of_has_the_state_that_they_say() -> None:
+    newest = [view("n1"), view("n2"), view("n3", "down", ("n1", "n2"))]
+    assert agreed(newest, [newest[:2], newest[:2], newest]) == newest
+
+
+def test_a_lost_link_is_told_once_at_the_node_that_lacks_the_most() -> None:
+    n2_and_n3 = [view("n1", link="down"), view("n2"), view("n3")]
+    assert lost_links({"n1": [view("n1"), view("n2"), view("n3")], "n2": n2_and_n3, "n3": n2_and_n3}) == {
+        "n1": ["n2", "n3"]
+    }
+
+
+def test_a_healthy_cluster_has_no_findings() -> None:
+    keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
+    assert told(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
+
+
+def test_a_node_that_is_cut_off_speaks_for_nobody_else() -> None:
+    members = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
+    accounts = [account("n1", ("n1",), (None, None)), account("n2", ("n2", "n3")), account("n3", ("n2", "n3"))]
+    keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
+    assert told(keyspaces, members, *accounts) == [
+        "n1 is down: it answers here, but n2 and n3 cannot hear it",
+        "keyspace strict refuses writes of all keys: too few of their copies can be reached",
+    ]
+
+
+def test_partitions_without_a_leader_are_refused_keys() -> None:
+    members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3")]
+    assert told({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
+        "n2 is suspect: it does not answer, and n1 cannot hear it",
+        "n3 does not answer",
+        "keyspace bank refuses reads and writes of some keys: no majority of their copies has a leader",
+    ]
+
+
+def test_missing_copies_are_named_by_who_lacks_them() -> None:
+    keeper = account("n1", stats={"ap_pending_hints_for_n3": 1200})
+    filled = replace(account("n2"), stats={"ap_filling": 1})
+    assert told({"default": AP}, [view(name) for name in NAMES], keeper, filled, account("n3")) == [
+        "n2 had its data directory emptied or restored; all other owners of its keys fill it",
+        "n3 lacks up to 1,200 keys, which n1 will send it",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("ahead", "wrong"),
+    [
+        ((0.0, 0.5, -0.5), {}),
+        ((0.0, 3600.0, 0.0), {"n2": 3600.0}),
+        ((-3600.0, 0.0), {"n1": -3600.0}),
+        # It is the clock of the machine that asks.
+        ((60.0, 60.0, 60.0), {}),
+    ],
+)
+def test_a_clock_is_wrong_that_differs_from_most(ahead: tuple[float, ...], wrong: dict[str, float]) -> None:
+    accounts = {name: replace(account(name), clock_ahead=each) for name, each in zip(NAMES, ahead, strict=False)}
+    assert wrong_clocks(accounts) == wrong
+
+
+@pytest.mark.parametrize(
+    ("r", "w", "by_dc", "sees"),
+    [
+        (2, 2, {"a": 3}, "the last write"),
+        (1, 3, {"a": 3}, "the last write"),
+        (1, 1, {"a": 3}, "maybe old data"),
+        ("local_quorum", "local_quorum", {"a": 3}, "the last write"),
+        ("local_quorum", "each_quorum", {"a": 3, "b": 3}, "the last write"),
+        ("local_quorum", "local_quorum", {"a": 3, "b": 3}, "the last write in its data centre"),
+        (2, 2, {"a": 3, "b": 3}, "mostly the last write in its data centre"),
+        (2, 2, {"a": 4, "b": 4}, "maybe old data"),
+        ("local_one", "each_quorum", {"a": 3, "b": 3}, "maybe old data"),
+        ("one", "all", {"a": 3, "b": 3}, "the last write"),
+    ],
+)
+def test_r_and_w_in_words(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
+    nodes = [{"dc": dc} for dc, count in by_dc.items() for _ in range(count)]
+    assert seen_by_reads({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees

@@ -1,0 +1,117 @@
+"""``kvbus top``: what a frame says, from what nodes have told."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from io import StringIO
+
+import pytest
+from rich.console import Console
+
+from kvbus.cli.connection import NodeView, Progress
+from kvbus.cli.status.top.rates import Figures
+from kvbus.cli.status.top.screen import frame
+from kvbus.core.metrics import Metrics
+
+
+def view(name: str, status: str = "up", witnesses: tuple[str, ...] = ()) -> NodeView:
+    return NodeView(name, "tcp://h:1", "dc1", "r1", 1.0, status, witnesses, status)
+
+
+def told(*samples: dict[str, int]) -> Figures:
+    """Return the figures of a node that answered each second."""
+    figures = Figures()
+    for second, stats in enumerate(samples):
+        figures.tell(100.0 + second, {"answered_total": 0, "ap_repaired_keys_total": 0, **stats})
+    return figures
+
+
+def drawn(nodes: list[NodeView], figures: dict[str, Figures]) -> str:
+    shown = StringIO()
+    Console(width=80, file=shown, highlight=False).print(frame("demo", nodes, figures))
+    return shown.getvalue()
+
+
+def test_rates_and_latencies_are_those_of_the_last_seconds() -> None:
+    metrics = Metrics()
+    metrics.requests("get", "ap", "ok").observe(9.0, 1000)
+    before = metrics.answered()
+    metrics.requests("get", "ap", "ok").observe(0.002, 98)
+    metrics.requests("put", "ap", "ok").observe(0.2, 2)
+    figures = told(before, before, before, before, metrics.answered())
+    assert figures.per_second("answered_total") == pytest.approx(100 / 3)
+    assert figures.latency_ms(0.5) == pytest.approx(1 + 1.5 * 50 / 98)
+    assert figures.latency_ms(0.99) == pytest.approx(100 + 150 * 1 / 2)
+
+
+def test_a_node_that_was_started_again_has_no_negative_rate() -> None:
+    assert told({"answered_total": 500}, {"answered_total": 3}).per_second("answered_total") is None
+
+
+def test_a_row_says_how_busy_the_event_loop_is() -> None:
+    busy = told(*({"loop_busy_ms_total": 250 * second} for second in range(5)))
+    assert " 25% " in drawn([view("n1")], {"n1": busy})
+
+
+def test_a_frame_names_a_node_whose_disk_is_nearly_full() -> None:
+    full = told({"engine_table_bytes": 900 << 20, "disk_free_mib": 300})
+    text = drawn([view("n1"), view("n2")], {"n1": full, "n2": told({"engine_table_bytes": 9, "disk_free_mib": 300})})
+    assert "n1 uses 75% of the disk that it can have." in text
+    assert "n2 uses" not in text
+
+
+def test_a_frame_names_the_node_that_is_down_and_who_keeps_what_it_misses() -> None:
+    keeper = told({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
+    text = drawn([view("n1"), view("n2", "down", ("n1", "n3")), view("n3")], {"n1": keeper, "n2": told(), "n3": keeper})
+    assert "2 of 3 nodes up" in text
+    assert "n2 is down: it does not answer, and n1 and n3 cannot hear it." in text
+    assert "Up to 2,400 keys wait for n2; n1 and n3 will send them when it is back." in text
+
+
+def test_a_node_that_is_cut_off_is_down_though_it_answers_here() -> None:
+    nodes = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
+    text = drawn(nodes, dict.fromkeys(("n1", "n2", "n3"), told({})))
+    assert "2 of 3 nodes up" in text
+    assert "n1 is down: it answers here, but n2 and n3 cannot hear it." in text
+
+
+def test_a_frame_names_the_node_that_is_being_repaired() -> None:
+    sender = told({"ap_pending_hints_for_n2": 7}, {"ap_repaired_keys_total": 7})
+    text = drawn([view("n1"), view("n2")], {"n1": sender, "n2": told({}, {"ap_repaired_keys_total": 1})})
+    assert "2 of 2 nodes up" in text
+    assert "Repairing n2: n1 sent 7 missing records in the last 10 s." in text
+
+
+def test_a_node_of_an_earlier_version_has_no_rates() -> None:
+    figures = Figures()
+    for second in range(3):
+        figures.tell(second, {"engine_keys": 5})
+    (row,) = (line.split() for line in drawn([view("n1")], {"n1": figures}).splitlines() if line.startswith("n1"))
+    assert row == ["n1", "up", "–", "–", "–", "–", "5", "–", "–"]
+
+
+def test_a_frame_says_who_is_leaving_and_how_much_is_still_to_move() -> None:
+    nodes = [view("n1"), replace(view("n2"), is_leaving=True)]
+    shown = StringIO()
+    figures = dict.fromkeys(("n1", "n2"), told({}))
+    Console(width=80, file=shown).print(frame("demo", nodes, figures, progress=Progress(37, 192)))
+    assert "n2 is leaving; 37 of 192 replicas are still to move.\n" in shown.getvalue()
+
+
+def test_a_frame_tells_the_time_that_the_slowest_taker_has_left() -> None:
+    shown = StringIO()
+    figures = {
+        "n1": told({"copied_replicas": 3, "copying_seconds_left": 20}),
+        "n2": told({"copied_replicas": 2, "copying_seconds_left": 290}),
+    }
+    Console(width=100, file=shown).print(frame("demo", [view("n1"), view("n2")], figures, progress=Progress(37, 192)))
+    assert "37 of 192 replicas are still to move, 5 of them copied already; about 5 min left.\n" in shown.getvalue()
+
+
+def test_a_frame_names_a_single_cut_link_that_nobody_else_notices() -> None:
+    nodes = [view("n1"), view("n2"), view("n3")]
+    views = {"n1": [view("n1"), view("n2", "down"), view("n3")], "n2": nodes, "n3": nodes}
+    shown = StringIO()
+    Console(width=80, file=shown).print(frame("demo", nodes, dict.fromkeys(views, told({})), views))
+    assert "n1 has no link to n2.\n" in shown.getvalue()
+    assert "3 of 3 nodes up" in shown.getvalue()

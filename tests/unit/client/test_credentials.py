@@ -1,0 +1,23 @@
+"""What a client shows to nodes, each time it connects."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import zmq
+
+from kvbus.client.transport.credentials import Credentials
+from kvbus.security.new_keys import make_cluster
+
+
+def test_a_client_finds_its_key_after_its_program_has_changed_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_cluster(tmp_path / "keys")
+    monkeypatch.chdir(tmp_path / "keys")
+    credentials = Credentials("admin.key")
+    monkeypatch.chdir(tmp_path)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
+        credentials.show(socket)
+        assert socket.getsockopt(zmq.MECHANISM) == zmq.CURVE

@@ -1,0 +1,166 @@
+"""Whoever answers at an address must be the node that is meant; until then it gets a hello and nothing else."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.client.api.member_id import MemberId
+from kvbus.client.failures import Unreachable
+from kvbus.client.machine.handshake import HELLO_ID
+from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.errors import RequestTimeout
+from tests.machine_steps import A, B, C, answer, body, failure, get, greeted, put, sent, topology
+
+OURS, THEIRS = "production", "mine"
+
+
+def connected(machine: ClientMachine, address: str, cluster: str, name: str, node_id: str = "") -> None:
+    """Let a connection come up and a node say who it is."""
+    machine.link_changed(address, LinkState.CONNECTED, 0.0)
+    assert [(send.address, body(send)["op"]) for send in machine.flush(0.0)] == [(address, "hello")]
+    greeted(machine, address, cluster=cluster, node=name, node_id=node_id)
+
+
+def tunnelled(node_id: str = "") -> ClientMachine:
+    """Return a client that reaches a server at A, whose only member says that it is at B."""
+    machine = ClientMachine([A])
+    connected(machine, A, OURS, "server", node_id)
+    (asked,) = machine.flush(0.0)
+    told = topology([(0,)], [B])
+    told["nodes"] = [{"name": "server", "client": B, "node_id": node_id or None}]
+    answer(machine, asked, **told)
+    return machine
+
+
+def test_a_new_connection_carries_a_hello_and_nothing_else_until_it_is_answered() -> None:
+    machine = ClientMachine([A], routing="direct")
+    machine.link_changed(A, LinkState.CONNECTED, 0.0)
+    assert [body(send) for send in sent(machine, put(b"k"))] == [
+        {"id": HELLO_ID, "op": "hello", "v": 1, "client": "kvbus-python"}
+    ]
+    assert machine.flush(0.1) == []
+    greeted(machine, A, cluster=OURS, node="n1")
+    assert [body(send)["op"] for send in machine.flush(0.1)] == ["put"]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "name", "node_id"), [(THEIRS, "server", "1"), (OURS, "laptop", "1"), (OURS, "server", "2")]
+)
+def test_a_members_address_at_which_a_stranger_answers_is_not_used(cluster: str, name: str, node_id: str) -> None:
+    machine = tunnelled("1")
+    connected(machine, B, cluster, name, node_id)
+    assert {send.address for send in sent(machine, *(put(b"%d" % number) for number in range(100)))} == {A}
+
+
+def test_a_members_own_address_is_used_once_it_has_answered_there() -> None:
+    machine = tunnelled("1")
+    connected(machine, B, OURS, "server", "1")
+    assert {send.address for send in sent(machine, put(b"k"))} == {B}
+
+
+def test_a_stranger_that_takes_a_nodes_place_gets_nothing_and_the_error_names_both_clusters() -> None:
+    machine = ClientMachine([A], routing="direct")
+    connected(machine, A, OURS, "n1")
+    assert len(sent(machine, get(b"k"))) == 1
+    machine.link_changed(A, LinkState.DOWN, 1.0)
+    connected(machine, A, THEIRS, "n1")
+    operation = put(b"other")
+    assert sent(machine, operation, now=1.0) == []
+    machine.sweep(6.1)
+    assert isinstance(operation.outcome, Unreachable)
+    assert OURS in failure(operation).message
+    assert THEIRS in failure(operation).message
+
+
+def test_a_node_that_is_expected_by_name_is_not_replaced_by_another_one() -> None:
+    machine = ClientMachine([A, B], routing="direct", expected={A: MemberId(OURS, "n1", "1"), B: MemberId(OURS, "n2")})
+    connected(machine, A, OURS, "n1", "2")
+    connected(machine, B, OURS, "n2", "3")
+    assert [send.address for send in sent(machine, put(b"k"))] == [B]
+
+
+def test_of_addresses_in_two_clusters_those_of_the_first_that_was_used_go_on() -> None:
+    machine = ClientMachine([A, B, C], routing="direct")
+    connected(machine, B, THEIRS, "n2")
+    connected(machine, A, OURS, "n1")
+    connected(machine, C, OURS, "n3")
+    assert [send.address for send in sent(machine, put(b"k"))] == [A]
+    machine.link_changed(A, LinkState.DOWN, 0.0)
+    assert [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"] == [C]
+
+
+def test_a_member_with_a_new_data_directory_is_used_when_the_others_know_it() -> None:
+    machine = ClientMachine([A])
+    connected(machine, A, OURS, "n1", "1")
+    told = topology([(0,), (1,)], [A, B])
+
+    def tell(node_id: str, now: float) -> None:
+        told["nodes"] = [{"name": "n1", "client": A, "node_id": "1"}, {"name": "n2", "client": B, "node_id": node_id}]
+        (asked,) = [send for send in machine.flush(now) if body(send)["op"] == "topology"]
+        answer(machine, asked, **told)
+
+    tell("2", 0.0)
+    connected(machine, B, OURS, "n2", "3")
+    assert not machine.links.is_up(B)
+    tell("3", 2.0)
+    assert [(send.address, body(send)["op"]) for send in machine.flush(2.0)] == [(B, "hello")]
+    greeted(machine, B, cluster=OURS, node="n2", node_id="3")
+    assert machine.links.is_up(B)
+
+
+def test_a_cluster_of_one_node_that_was_emptied_is_still_the_same() -> None:
+    machine = tunnelled("1")
+    machine.link_changed(A, LinkState.DOWN, 0.0)
+    connected(machine, A, OURS, "server", "2")
+    assert [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"] == [A]
+
+
+def test_somebody_who_takes_connections_and_never_says_who_it_is_ends_in_a_timeout() -> None:
+    machine = ClientMachine([A])
+    machine.link_changed(A, LinkState.CONNECTED, 0.0)
+    operation = put(b"k", deadline_ms=3000)
+    sent(machine, operation)
+    machine.sweep(1.1)
+    assert [body(send)["op"] for send in machine.flush(1.1)] == ["hello"]
+    machine.sweep(3.1)
+    assert isinstance(operation.outcome, RequestTimeout)
+
+
+def test_direct_routing_does_not_wait_for_long_for_who_does_not_say_who_it_is() -> None:
+    machine = ClientMachine([A, B], routing="direct")
+    machine.link_changed(A, LinkState.CONNECTED, 0.0)
+    machine.link_changed(B, LinkState.CONNECTED, 0.0)
+    assert [(send.address, body(send)["op"]) for send in sent(machine, put(b"k"))] == [(A, "hello"), (B, "hello")]
+    greeted(machine, B, cluster=OURS, node="n2")
+    assert machine.flush(0.5) == []
+    machine.sweep(1.1)
+    assert [(send.address, body(send)["op"]) for send in machine.flush(1.1)] == [(A, "hello"), (B, "put")]
+
+
+def test_a_node_that_listens_everywhere_is_reached_by_the_address_that_the_client_has() -> None:
+    for told in (None, "tcp://0.0.0.0:7400", "tcp://[::]:7400", "tcp://*:7400"):
+        machine = ClientMachine([A])
+        connected(machine, A, OURS, "n1")
+        (asked,) = machine.flush(0.0)
+        answer(machine, asked, **{**topology([(0,)], [A]), "nodes": [{"name": "n1", "client": told}]})
+        assert machine.links.addresses == [A]
+        assert [send.address for send in sent(machine, put(b"k"))] == [A]
+
+
+def test_of_two_clusters_with_one_name_only_that_of_the_first_node_is_used() -> None:
+    machine = ClientMachine([A, B])
+    for address in (A, B):
+        machine.link_changed(address, LinkState.CONNECTED, 0.0)
+    machine.flush(0.0)
+    greeted(machine, A, cluster=OURS, node="n1", node_id="1")
+    greeted(machine, B, cluster=OURS, node="n2", node_id="of another cluster")
+    (asked,) = machine.flush(0.0)
+    assert [send.address for send in sent(machine, get(b"k"))] == [asked.address]
+    stranger = B if asked.address == A else A
+    told = topology([(0,), (1,)], [A, B])
+    ids = {asked.address: "1" if asked.address == A else "of another cluster", stranger: "3"}
+    told["nodes"] = [{"name": name, "client": each, "node_id": ids[each]} for name, each in (("n1", A), ("n2", B))]
+    answer(machine, asked, **told)
+    requests = sent(machine, *(get(b"%d" % number) for number in range(20)))
+    assert {send.address for send in requests if body(send)["op"] != "hello"} == {asked.address}

@@ -1,0 +1,40 @@
+"""A client finds out which nodes are near, and asks those first."""
+
+from __future__ import annotations
+
+from kvbus.client.machine.locality import Nearness
+from kvbus.client.machine.node_selection import LinkState, NodeConnections
+
+DCS = {"a1": "east", "a2": "east", "b1": "west", "b2": "west"}
+
+
+def test_the_data_centre_of_the_quickest_answer_is_near() -> None:
+    nearness = Nearness()
+    nearness.answered("b1", 0.081)
+    nearness.answered("a1", 0.002)
+    assert nearness.near == frozenset()
+    nearness.follow(DCS)
+    assert nearness.near == {"a1", "a2"}
+    nearness.answered("b2", 0.001)
+    assert nearness.near == frozenset()
+
+
+def test_data_centres_that_are_no_farther_apart_than_racks_are_alike() -> None:
+    nearness = Nearness()
+    nearness.follow(DCS)
+    nearness.answered("a1", 0.002)
+    nearness.answered("b1", 0.003)
+    assert nearness.near == frozenset()
+
+
+def test_far_replicas_are_asked_when_no_near_one_is_there() -> None:
+    links = NodeConnections(list(DCS))
+    for address in DCS:
+        links.set(address, LinkState.UP)
+    links.near = frozenset({"a1", "a2"})
+    assert {links.choose(["a2", "b1", "b2"], place, 0.0) for place in range(6)} == {"a2"}
+    assert {links.choose([], place, 0.0) for place in range(6)} == {"a1", "a2"}
+    links.shun_near("a2", 1.0)
+    assert {links.choose(["a2", "b1", "b2"], place, 0.5) for place in range(6)} == {"b1", "b2"}
+    links.set("a2", LinkState.DOWN)
+    assert {links.choose(["a2", "b1", "b2"], place, 2.0) for place in range(6)} == {"b1", "b2"}

@@ -1,0 +1,221 @@
+"""What ``modify`` asks next, in keyspaces of both modes: no socket, and a clock in the test's hand."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvbus.client.api.modify import Merge, Modification
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.failures import Unreachable
+from kvbus.client.replies import GetReply, PutReply, RevisedGet, RevisedPut
+from kvbus.errors import ClientError, Conflict, NoQuorum, TooManySiblings, Unsupported
+
+OWN = Terms("default", 5000, PLAIN)
+
+
+def read(values: list[bytes], rev: int | None) -> GetReply:
+    """Return a get's reply: with a revision in a CP keyspace, else with a context."""
+    if rev is None:
+        return GetReply(values, b"ctx")
+    reply = RevisedGet(values, None)
+    reply.revision = rev
+    return reply
+
+
+def written(rev: int | None) -> PutReply:
+    if rev is None:
+        return PutReply(b"ctx")
+    reply = RevisedPut(None)
+    reply.revision = rev
+    return reply
+
+
+def modify(merge: Merge = b"+".join, **options: Any) -> Modification:
+    return Modification(OWN, "k", merge, options, lambda: 0.5)
+
+
+def after_read(change: Modification, rev: int | None, now: float = 0.0, took: float = 0.01) -> Operation:
+    """Let the first read be answered; return the write."""
+    change.request(Operation, now)
+    change.take(read([b"a"], rev), now + took)
+    return change.request(Operation, now + took)
+
+
+@pytest.mark.parametrize("rev", [None, 7])
+def test_both_modes_take_the_same_options(rev: int | None) -> None:
+    change = modify(ttl_ms=500, receipt=True, w=2, keyspace="shop", deadline_ms=900, cl="all")
+    first = change.request(Operation, 0.0)
+    assert (first.kind, first.terms) == ("get", Terms("shop", 900, (("cl", "all"),)))
+    change.take(read([b"a", b"b"], rev), 0.001)
+    write = change.request(Operation, 0.001)
+    asked = {"cl": "all", "receipt": True, "ttl_ms": 500, "w": 2}
+    assert (write.terms.keyspace, write.terms.deadline_ms, write.value) == ("shop", 900, b"a+b")
+    if rev is None:
+        assert (write.kind, write.ctx, dict(write.terms.options)) == ("put", b"ctx", asked)
+    else:
+        assert (write.kind, write.ctx, dict(write.terms.options)) == ("cas", None, {**asked, "rev": 7})
+    change.take(written(rev), 0.002)
+    assert change.reply == written(rev)
+
+
+def test_an_option_that_modify_does_not_have_is_named() -> None:
+    with pytest.raises(TypeError, match=r"modify\(\) takes no option 'no_such_option'"):
+        modify(no_such_option=1)
+
+
+@pytest.mark.parametrize("rev", [None, 7])
+def test_a_merge_function_without_return_writes_nothing(rev: int | None) -> None:
+    def forgets(values: list[bytes]) -> Any:
+        values.append(b"c")
+
+    change = modify(forgets)
+    change.request(Operation, 0.0)
+    with pytest.raises(TypeError, match="what merge returns must be bytes or str, not NoneType"):
+        change.take(read([b"a"], rev), 0.0)
+
+
+@pytest.mark.parametrize("error", [Conflict("of another call"), TooManySiblings("too"), KeyError("k")])
+def test_an_error_of_the_merge_function_comes_out_unchanged(error: Exception) -> None:
+    def fails(_: list[bytes]) -> bytes:
+        raise error
+
+    change = modify(fails)
+    change.request(Operation, 0.0)
+    with pytest.raises(type(error)) as raised:
+        change.take(read([b"a"], 7), 0.0)
+    assert raised.value is error
+
+
+@pytest.mark.parametrize(("refusal", "rev"), [(Conflict("late", details={"rev": 8}), 7), (TooManySiblings("9"), None)])
+def test_who_was_too_late_reads_again_after_a_pause(refusal: ClientError, rev: int | None) -> None:
+    change = modify()
+    after_read(change, rev)
+    change.take(refusal, 0.02)
+    assert 0 < change.pause < 5
+    assert change.request(Operation, 1.0).kind == "get"
+
+
+def test_all_tries_together_have_one_deadline() -> None:
+    change, now = modify(deadline_ms=1000), 0.0
+    left_ms: list[int] = []
+
+    def be_late_for_ever() -> None:
+        nonlocal now
+        while True:
+            left_ms.append(after_read(change, 7, now, took=0.05).terms.deadline_ms)
+            now += 0.1
+            change.take(Conflict("late", details={"rev": 8}), now)
+            now += change.pause
+
+    with pytest.raises(Conflict, match="give it a longer deadline_ms") as raised:
+        be_late_for_ever()
+    assert 0.8 <= now <= 1.0
+    assert left_ms == sorted(left_ms, reverse=True)
+    assert len(left_ms) > 2
+    assert left_ms[-1] < 300
+    assert (raised.value.definite, raised.value.details["rev"]) == (True, 8)
+
+
+def test_a_slow_merge_function_takes_nothing_off_the_deadline() -> None:
+    change = modify()
+    change.request(Operation, 0.0)
+    change.take(read([b"a"], 7), 0.001)
+    assert change.request(Operation, 60.0).terms.deadline_ms == 5000
+    change.take(written(8), 60.001)
+    assert change.reply
+
+
+def test_nothing_is_written_once_the_deadline_has_passed() -> None:
+    change = modify(deadline_ms=100)
+    change.request(Operation, 0.0)
+    with pytest.raises(Unreachable, match="nothing was written"):
+        change.take(read([b"a"], 7), 0.11)
+
+
+def test_the_wait_for_the_turn_counts_for_the_deadline() -> None:
+    change = modify(deadline_ms=1000)
+    change.begin(True, 0.6)
+    assert change.request(Operation, 9.0).terms.deadline_ms == 400
+
+
+def test_a_turn_that_does_not_come_in_time_is_a_definite_conflict_that_says_what_to_do() -> None:
+    change = modify(deadline_ms=1000)
+    assert 0.8 <= change.patience < 1
+    with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
+        change.begin(False, change.patience)
+    assert raised.value.definite
+
+
+def test_an_option_that_the_keyspace_does_not_have_is_refused_in_the_name_of_modify() -> None:
+    change = modify(w=3)
+    after_read(change, 7)
+    with pytest.raises(Unsupported, match="in modify, cas has no w"):
+        change.take(Unsupported("cas has no w in keyspaces of mode cp; send it without"), 0.0)
+
+
+def test_other_errors_end_it() -> None:
+    change = modify()
+    after_read(change, 7)
+    with pytest.raises(NoQuorum):
+        change.take(NoQuorum("alone"), 0.0)
+
+
+class Contest:
+    """Writers of one CP key, each with its next change as soon as the last one is done, in virtual time."""
+
+    def __init__(self, writers: int, changes: int, seed: int) -> None:
+        self._random = Random(seed)
+        self._acts: list[tuple[float, int, Callable[[], None]]] = []
+        self._numbers = count()
+        self.now = 0.0
+        self.value = self.late = 0
+        for _ in range(writers):
+            self._begin(changes)
+
+    def run(self) -> None:
+        while self._acts:
+            self.now, _, act = heapq.heappop(self._acts)
+            act()
+
+    def _after(self, seconds: float, act: Callable[[], None]) -> None:
+        heapq.heappush(self._acts, (self.now + seconds, next(self._numbers), act))
+
+    def _begin(self, changes: int) -> None:
+        if changes:
+            self._ask(Modification(OWN, b"k", lambda found: found[0], {}, self._random.random), changes)
+
+    def _ask(self, change: Modification, changes: int) -> None:
+        operation = change.request(Operation, self.now)
+        slow = 0.7 + 0.6 * self._random.random()
+        self._after(
+            (0.015 if operation.kind == "get" else 0.045) * slow, lambda: self._answer(change, operation, changes)
+        )
+
+    def _answer(self, change: Modification, operation: Operation, changes: int) -> None:
+        if operation.kind == "get":
+            change.take(read([b"%d" % self.value], self.value), self.now)
+        elif dict(operation.terms.options)["rev"] == self.value:
+            self.value += 1
+            self._begin(changes - 1)
+            return
+        else:
+            try:
+                change.take(Conflict("late"), self.now)
+            except Conflict:
+                self.late += 1
+                return
+        self._after(change.pause, lambda: self._ask(change, changes))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_each_of_24_writers_of_one_key_comes_through(seed: int) -> None:
+    contest = Contest(writers=24, changes=20, seed=seed)
+    contest.run()
+    assert (contest.value, contest.late) == (480, 0)

@@ -1,0 +1,99 @@
+"""A configuration may be right and still not be meant: check-config and the start of a node say so."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvbus.config.loader import NodeConfig, load_config
+from kvbus.config.warnings import config_warnings
+from kvbus.core.keyspace import Keyspace
+
+LISTEN = {"client": "tcp://127.0.0.1:7400", "peer": "tcp://127.0.0.1:7401", "gossip": "tcp://127.0.0.1:7402"}
+
+
+def config(folder: Path, *, members: int = 3, cluster: str = "", **listen: str) -> NodeConfig:
+    """Return the configuration of n1 that listens at some other addresses than its entry says."""
+    entries = [
+        ", ".join(
+            [f'name = "n{n + 1}"', *(f'{key} = "{at.replace(":74", f":{74 + n}")}"' for key, at in LISTEN.items())]
+        )
+        for n in range(members)
+    ]
+    lines = [f'{key} = "{address}"' for key, address in (LISTEN | listen).items()]
+    text = [
+        "[node]",
+        'name = "n1"',
+        'data_dir = "data"',
+        "[listen]",
+        *lines,
+        "[security]",
+        "insecure = true",
+        "[cluster]",
+    ]
+    text += [cluster, f"initial_members = [{', '.join(f'{{ {entry} }}' for entry in entries)}]"]
+    path = folder / "n1.toml"
+    path.write_text("\n".join(text), encoding="utf-8")
+    return load_config(path, {})
+
+
+def test_a_node_that_listens_where_its_entry_says_is_not_warned_of(tmp_path: Path) -> None:
+    assert config_warnings(config(tmp_path)) == []
+    assert config_warnings(config(tmp_path, peer="tcp://0.0.0.0:7401")) == []
+
+
+@pytest.mark.parametrize("peer", ["tcp://127.0.0.1:7409", "tcp://0.0.0.0:7409", "tcp://10.0.0.1:7401"])
+def test_a_node_that_listens_elsewhere_than_its_entry_says_is_told_both_addresses(tmp_path: Path, peer: str) -> None:
+    (warning,) = config_warnings(config(tmp_path, peer=peer))
+    assert peer in warning
+    assert LISTEN["peer"] in warning
+
+
+def test_members_are_not_sent_to_an_address_at_which_one_can_only_listen(tmp_path: Path) -> None:
+    everywhere = config(tmp_path).members[1]
+    found = replace(config(tmp_path), members=(config(tmp_path).members[0], replace(everywhere, peer="tcp://*:7411")))
+    (warning,) = [warning for warning in config_warnings(found) if "listen;" in warning]
+    assert "tcp://*:7411" in warning
+
+
+def test_more_copies_than_members_are_not_counted_and_warned_of(tmp_path: Path) -> None:
+    found = config(tmp_path, cluster="replicas = 5")
+    assert found.keyspaces["default"].n == 3
+    (warning,) = config_warnings(found)
+    assert "5 copies" in warning
+    assert "members for 3" in warning
+
+
+def test_a_node_alone_with_the_usual_settings_is_not_warned_of(tmp_path: Path) -> None:
+    assert config_warnings(config(tmp_path, members=1)) == []
+
+
+@pytest.mark.parametrize(
+    ("replicas", "witness", "warning"),
+    [
+        ({"east": 2, "west": 2}, False, "without east or without west no majority is left for the CP keyspace bank"),
+        ({"east": 3, "west": 2}, False, "without east no majority"),
+        ({"east": 2, "west": 2}, True, None),
+        ({"east": 1, "west": 1, "north": 1}, False, None),
+    ],
+)
+def test_what_the_loss_of_a_data_centre_means_is_told(
+    tmp_path: Path, replicas: dict[str, int], witness: bool, warning: str | None
+) -> None:
+    plain = config(tmp_path, members=6)
+    dcs = [dc for dc, count in replicas.items() for _ in range(count)]
+    members = [replace(member, dc=dc) for member, dc in zip(plain.members, dcs, strict=False)]
+    if witness:
+        members.append(replace(plain.members[-1], dc="north", witness=True))
+    spaces = {"bank": Keyspace(name="bank", mode="cp")}
+    found = config_warnings(replace(plain, members=tuple(members), replicas=replicas, keyspaces=spaces))
+    assert [line[: len(warning or "")] for line in found] == ([] if warning is None else [warning])
+
+
+def test_a_data_centre_whose_members_hold_nothing_is_told(tmp_path: Path) -> None:
+    plain = config(tmp_path, members=3)
+    members = tuple(replace(member, dc=dc) for member, dc in zip(plain.members, ("east", "east", "west"), strict=True))
+    (warning,) = config_warnings(replace(plain, members=members, replicas={"east": 2}))
+    assert warning.startswith("[cluster] replicas names no copies for west")

@@ -1,0 +1,33 @@
+"""A leader that has nothing new to say speaks up less often."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.consensus.messages import AppendAnswer, Heartbeat, HeartbeatAnswer
+from tests.unit.consensus.test_raft_rules import Replica
+
+
+def beat_times(leader: Replica, seconds: float) -> list[float]:
+    """Have the others answer for so long; return when they were sent heartbeats, in seconds from now."""
+    begun, times = leader.now, list[float]()
+    while leader.now < begun + seconds:
+        beats = [(peer, each) for peer, each in leader.wait(0.1) if isinstance(each, Heartbeat)]
+        times += [leader.now - begun] if beats else []
+        for peer, beat in beats:
+            leader.hear(peer, HeartbeatAnswer(beat.term, beat.round))
+    return times
+
+
+def test_a_leader_without_news_is_heard_three_times_in_an_election_timeout_and_tells_news_at_once() -> None:
+    leader = Replica()
+    term = leader.lead()
+    for peer in (1, 2):
+        leader.hear(peer, AppendAnswer(term, leader.group.log.last, True))
+    beat_times(leader, 1.0)
+    assert 9 <= len(beat_times(leader, 3.0)) <= 11
+    leader.propose(b"news")
+    leader.commit()
+    for peer in (1, 2):
+        leader.hear(peer, AppendAnswer(term, leader.group.log.last, True))
+    assert beat_times(leader, 0.3)[0] == pytest.approx(0.1)

@@ -1,0 +1,80 @@
+"""What a leader sends again: a follower that takes no entries costs it next to nothing, and a healthy one no time."""
+
+from __future__ import annotations
+
+from kvbus.consensus.messages import Append, AppendAnswer, Heartbeat, HeartbeatAnswer
+from kvbus.core.types import NodeIndex
+from tests.unit.consensus.test_raft_rules import Replica, Sent
+
+VALUES = [bytes(10_000)] * 50
+
+
+def entries(sent: Sent) -> int:
+    """Count the entries that go to node 1."""
+    return sum(len(each.entries) for peer, each in sent if peer == 1 and isinstance(each, Append))
+
+
+def led() -> tuple[Replica, int]:
+    replica = Replica()
+    term = replica.lead()
+    for peer in (1, 2):
+        replica.hear(peer, AppendAnswer(term, 1, True))
+    return replica, term
+
+
+def beat(replica: Replica, term: int, has: int) -> int:
+    """Let a tenth of a second pass for a follower that has entries up to ``has`` and no room; count what it is sent."""
+    found = 0
+    waiting = replica.wait(0.1)
+    while waiting:
+        peer, message = waiting.pop(0)
+        found += entries([(peer, message)])
+        if peer == 2:
+            continue
+        if isinstance(message, Heartbeat):
+            waiting += replica.hear(1, HeartbeatAnswer(term, message.round))
+        elif isinstance(message, Append) and message.previous_index > has:
+            waiting += replica.hear(1, AppendAnswer(term, message.previous_index, False, has, term))
+        elif isinstance(message, Append) and not message.entries:
+            waiting += replica.hear(1, AppendAnswer(term, message.previous_index, True))
+        # Else its disk is full, and it says nothing.
+    replica.hear(2, HeartbeatAnswer(term, 0))
+    return found
+
+
+def test_a_follower_that_takes_no_entries_is_sent_single_ones_with_pauses_that_grow() -> None:
+    replica, term = led()
+    replica.propose(*VALUES)
+    assert sum(beat(replica, term, 1) for _ in range(300)) < 15
+
+
+def test_a_follower_gets_all_at_once_as_soon_as_it_has_taken_something() -> None:
+    replica, term = led()
+    replica.propose(*VALUES)
+    for _ in range(300):
+        beat(replica, term, 1)
+    assert entries(replica.hear(1, AppendAnswer(term, 2, True))) == len(VALUES) - 1
+
+
+def test_the_first_append_after_a_reconnect_waits_for_nothing() -> None:
+    replica, term = led()
+    replica.propose(*VALUES)
+    for _ in range(300):
+        beat(replica, term, 1)
+    replica.group.reconnected(NodeIndex(1), replica.out)
+    assert entries(replica._sent()) == len(VALUES)
+
+
+def test_entries_that_were_lost_come_again_within_a_few_heartbeats() -> None:
+    replica, term = led()
+    replica.propose(*VALUES)
+    assert sum(beat(replica, term, 1) for _ in range(4)) >= 1
+
+
+def test_what_a_slow_follower_stores_is_not_sent_again_with_each_heartbeat() -> None:
+    replica, term = led()
+    replica.group.reconnected(NodeIndex(1), replica.out)
+    replica._sent()
+    replica.hear(1, AppendAnswer(term, 1, True))
+    assert entries(replica.propose(*VALUES)) == len(VALUES)
+    assert sum(entries(replica.hear(1, HeartbeatAnswer(term, number))) for number in range(5)) == 0

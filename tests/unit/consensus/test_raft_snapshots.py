@@ -1,0 +1,173 @@
+"""A replica that takes a snapshot, driven by hand: what it acknowledged stays, whatever comes again or breaks off."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvbus.consensus.group import Group
+from kvbus.consensus.leader import Leader, Timing
+from kvbus.consensus.log import GroupLog
+from kvbus.consensus.messages import Append, AppendAnswer, Heartbeat, Output, Vote, VoteAnswer
+from kvbus.core.columns import pack_full_column
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import Member, Topology
+from kvbus.core.types import NodeIndex
+from kvbus.plugins import engine_plugin
+from kvbus.ports.engine import EngineSettings
+from kvbus.sim.disk import MemoryDisk
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.snapshots import Snapshots
+from tests.workers import NO_WORKER
+
+LEADER, ME = NodeIndex(0), NodeIndex(2)
+SPACE = Keyspace(name="default", mode="cp")
+HEAD = SPACE.engine_head(0)
+
+
+def part(number: int, key: bytes, *, last: int = 10, is_last: bool = True) -> bytes:
+    place = (5).to_bytes(8, "little") + last.to_bytes(8, "little") + number.to_bytes(4, "little")
+    record = last.to_bytes(8, "little") + b"v"
+    return (
+        place
+        + (5).to_bytes(8, "little")
+        + bytes([is_last])
+        + pack_full_column([HEAD + key])
+        + pack_full_column([record])
+    )
+
+
+class Follower:
+    """Node 2 of three, in term 5 of node 0."""
+
+    def __init__(self, disk: MemoryDisk | None = None, *, is_voter: bool = False) -> None:
+        self.disk = disk or MemoryDisk()
+        self.engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
+        if is_voter:
+            GroupLog(self.engine.raft_log, 0, 1).admit()
+        members = [NodeIndex(node) for node in range(3)]
+        self.group = Group(0, ME, members, self.engine.raft_log, 0.0, random=Random(1), timing=Timing(), start=1 << 16)
+        nodes = [Member(name=f"n{number}", client="", peer="", gossip="") for number in range(3)]
+        topology = Topology.first(members=nodes, partitions=1, replicas=3)
+        self.snapshots = Snapshots(self.engine, {0: self.group}, [SPACE], topology)
+        self.snapshots.recover(0)
+        self.hear(Append(5, 0, 0, (), (), 0))
+
+    def hear(self, message: Any) -> Any:
+        out = Output()
+        self.group.step(LEADER, message, 1.0, out)
+        self.commit()
+        return out.messages[-1].message if out.messages else None
+
+    def take(self, payload: bytes) -> Output:
+        out = Output()
+        self.snapshots.take(LEADER, 0, payload, out, Effects())
+        return out
+
+    def commit(self) -> Effects:
+        tick, effects = Tick(1.0, 0), Effects()
+        self.engine.commit()
+        tick.persisted = self.engine.durable_lsn
+        self.group.persisted(self.engine.durable_lsn, 1.0, Output())
+        self.snapshots.committed(tick, effects)
+        return effects
+
+    @property
+    def keys(self) -> list[bytes]:
+        return [key.removeprefix(HEAD) for key, _ in self.engine.scan(HEAD, HEAD + b"\xff")]
+
+
+def test_a_snapshot_that_comes_again_takes_back_no_entry() -> None:
+    follower = Follower()
+    follower.take(part(0, b"k"))
+    follower.commit()
+    assert follower.hear(Append(5, 10, 5, (5,), (b"",), 10)).at == 11
+    (again,) = follower.take(part(0, b"k")).messages
+    assert again.message == AppendAnswer(5, 10, True, learner=follower.group.log.learner)
+    assert follower.group.log.last == 11
+    assert follower.keys == [b"k"]
+
+
+def test_a_part_is_answered_once_it_is_durable() -> None:
+    follower = Follower()
+    follower.take(part(0, b"k", is_last=False))
+    (frame,) = follower.commit().peer_frames[LEADER]
+    assert frame[0] == frames.SNAPSHOT_ANSWER
+
+
+def test_a_voter_that_takes_a_snapshot_votes_on_and_neither_stands_nor_takes_entries() -> None:
+    follower = Follower(is_voter=True)
+    follower.hear(Append(5, 0, 0, (1, 1), (b"", b""), 0))
+    follower.take(part(0, b"k", is_last=False))
+    follower.commit()
+    for each in (follower, Follower(follower.disk.crash(Random(2)))):
+        log = each.group.log
+        assert (log.learner, log.is_whole, log.last) == (0, False, 10)
+        refusal = each.hear(Append(5, 10, 5, (5,), (b"",), 10))
+        assert (refusal.is_accepted, refusal.hint) == (False, 0)
+        out = Output()
+        each.group.tick(100.0, out)
+        assert (out.messages, each.group.applicable) == ([], 0)
+        for last_index, is_given in ((9, False), (10, True)):
+            each.group.step(NodeIndex(1), Vote(6, last_index, 5, is_trial=True), 100.0, out)
+            assert out.messages[-1].message == VoteAnswer(6 if is_given else 5, is_given, True)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_power_cut_leaves_no_voter_that_takes_half_a_snapshot_for_all_data(seed: int) -> None:
+    follower = Follower(is_voter=True)
+    for number, key in enumerate((b"a", b"b", b"c")):
+        follower.hear(Append(5, number, 5 if number else 0, (5,), (key,), 0))
+    follower.engine.raft_log.apply(0, 3, [HEAD + b"old"], [b"\3" + bytes(7) + b"v"])
+    follower.commit()
+    random = Random(seed)
+    parts = [part(0, b"a", is_last=False), part(1, b"b", is_last=False), part(2, b"c")]
+    for payload in parts[: random.randint(1, 3)]:
+        follower.take(payload)
+        if random.random() < 0.5:
+            follower.commit()
+    again = Follower(follower.disk.crash(random))
+    whole = again.group.log.applied
+    assert again.keys == ([b"a", b"b", b"c"] if whole == 10 else [b"old"] if whole == 3 else [])
+    assert whole in (3, 10) or again.group.log.learner or not again.group.log.is_whole
+
+
+def test_a_learner_that_loses_entries_says_so() -> None:
+    follower = Follower()
+    first = follower.hear(Append(5, 0, 0, (5, 5), (b"", b""), 0)).learner
+    follower.take(part(0, b"k"))
+    assert follower.group.log.learner > first
+
+
+def test_a_leader_sends_again_what_a_follower_lacks_that_had_acknowledged_it() -> None:
+    engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
+    log = GroupLog(engine.raft_log, 0, 1)
+    log.save(5, 1)
+    log.append(1, [5] * 20, [b""] * 20)
+    lead = Leader(log, [ME], 0.0)
+    lead.answered(ME, AppendAnswer(5, 20, True))
+    lead.answered(ME, AppendAnswer(5, 20, False, hint=10, hint_term=5))
+    message = lead.next_append(ME, 0)
+    assert isinstance(message, Append)
+    assert (message.previous_index, len(message.entries)) == (10, 10)
+    assert lead.followers[ME].match == 10
+
+
+def test_a_learner_that_is_admitted_votes_for_no_other_leader_of_its_term() -> None:
+    follower = Follower()
+    follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner))
+    assert (follower.group.log.learner, follower.group.log.vote) == (0, LEADER + 1)
+
+
+def test_a_learner_is_admitted_although_an_answer_from_before_its_start_arrives_late():
+    log, start = Follower(is_voter=True).group.log, 77
+    leader = Leader(log, [LEADER], 0.0)
+    assert leader.hears(LEADER, start, 1.0)
+    follower = leader.followers[LEADER]
+    follower.admitted_by = follower.match = 1
+    leader.hears(LEADER, 0, 1.1)
+    ((_, heartbeat),) = leader.beat(1.2, Timing(), commit=1)
+    assert heartbeat.admitted == start

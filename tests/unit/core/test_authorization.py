@@ -1,0 +1,52 @@
+"""What a client's role and keyspaces let it do."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.core.authorization import ROLES, Grant, Withdrawn
+from kvbus.errors import Unauthorized
+
+
+@pytest.mark.parametrize(
+    ("role", "op", "needed"),
+    [
+        ("read", "get", None),
+        ("read", "scan", None),
+        ("read", "put", "write"),
+        ("read", "cas", "write"),
+        ("read", "admin.leave", "admin"),
+        ("write", "mput", None),
+        ("write", "admin.flush", "admin"),
+        ("admin", "admin.leave", None),
+        ("admin", "delete", None),
+    ],
+)
+def test_a_role_has_its_operations_and_no_others(role: str, op: str, needed: str | None) -> None:
+    grant = Grant("shop", role)
+    if needed is None:
+        grant.check(op, {})
+        return
+    with pytest.raises(Unauthorized, match=f"shop has the role {role}, and {op} needs {needed}"):
+        grant.check(op, {})
+
+
+def test_every_role_may_introduce_itself_and_see_what_the_cluster_is() -> None:
+    for role in ROLES:
+        for op in ("hello", "ping", "topology", "stats", "admin.faults"):
+            Grant("shop", role, ("cart",)).check(op, {})
+
+
+def test_a_client_of_some_keyspaces_may_use_no_other_one() -> None:
+    grant = Grant("shop", "write", ("cart", "prices"))
+    grant.check("put", {"ks": "prices"})
+    for fields in ({}, {"ks": "default"}, {"ks": ["cart"]}):
+        with pytest.raises(Unauthorized, match="shop may use cart, prices, not the keyspace"):
+            grant.check("put", fields)
+
+
+def test_whose_key_was_withdrawn_is_told_so() -> None:
+    Withdrawn().check("hello", {})
+    for op in ("get", "stats", "topology"):
+        with pytest.raises(Unauthorized, match="withdrawn"):
+            Withdrawn().check(op, {})

@@ -1,0 +1,128 @@
+"""What the intake holds back: operations on a key on which their client has an earlier one without an answer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvbus.core.ordering.held_operations import HeldOperations
+from kvbus.core.request import Call, ClientOrigin, RequestColumns
+from kvbus.core.tick import Effects, Tick
+from kvbus.plugins import mode_plugin
+from kvbus.ports.mode import Limits
+from kvbus.wire.cbor import dumps
+from kvbus.wire.client_requests import Intake, ServedKeyspace
+
+SERVED = {name: ServedKeyspace("ap", "ctx", mode_plugin("ap").operations) for name in ("default", "ledger")}
+
+
+class Desk:
+    """An intake whose requests are answered by hand; a request's id is its number."""
+
+    def __init__(self, most: int = 100) -> None:
+        self.held = HeldOperations(most)
+        self.intake = Intake(SERVED, Limits(), self.held)
+        self.now = 0.0
+        self.calls: dict[object, Call] = {}
+        self.refused: list[tuple[object, str]] = []
+
+    def send(self, *requests: dict[str, Any], client: bytes = b"client") -> list[RequestColumns]:
+        """Return what begins at once."""
+        for fields in requests:
+            self.intake.add(ClientOrigin(client, False), dumps(fields))
+        tick = Tick(self.now, 0)
+        self.refused += [(call.id, call.error.code) for call in self.intake.hand_over(tick) if call.error]
+        return self.began(tick.requests)
+
+    def answer(self, *ids: int) -> list[RequestColumns]:
+        """Return what begins with these answers."""
+        return self.began(self.held.next([self.calls.pop(number) for number in ids], self.now))
+
+    def began(self, found: list[RequestColumns]) -> list[RequestColumns]:
+        self.calls |= {call.id: call for columns in found for call in columns.calls}
+        self.held.look(self.now, Effects())
+        return found
+
+
+def put(number: int, key: bytes = b"k", **fields: Any) -> dict[str, Any]:
+    return {"id": number, "op": "put", "key": key, "value": b"%d" % number, **fields}
+
+
+def get(number: int, key: bytes = b"k", **fields: Any) -> dict[str, Any]:
+    return {"id": number, "op": "get", "key": key, **fields}
+
+
+def shown(found: list[RequestColumns]) -> list[tuple[str, list[object]]]:
+    return [(columns.kind, [call.id for call in columns.calls]) for columns in found]
+
+
+def test_the_next_operation_on_a_key_begins_with_the_answer_to_the_one_before() -> None:
+    desk = Desk()
+    assert shown(desk.send(put(1), {"id": 2, "op": "delete", "key": b"k"}, get(3), put(4, ttl_ms=9))) == [("put", [1])]
+    assert shown(desk.send(get(5))) == []
+    assert [shown(desk.answer(number)) for number in range(1, 6)] == [
+        [("delete", [2])], [("get", [3])], [("put", [4])], [("get", [5])], [],
+    ]  # fmt: skip
+
+
+def test_other_keys_keyspaces_and_clients_do_not_wait() -> None:
+    desk = Desk()
+    desk.send(put(1))
+    assert shown(desk.send(get(2, b"other"), get(3, ks="ledger"))) == [("get", [2]), ("get", [3])]
+    assert shown(desk.send(get(4), client=b"another")) == [("get", [4])]
+
+
+def test_gets_go_side_by_side_and_a_write_waits_for_all_of_them() -> None:
+    desk = Desk()
+    assert shown(desk.send(get(1), get(2))) == [("get", [1, 2])]
+    assert shown(desk.send(get(3), put(4), get(5))) == [("get", [3])]
+    assert [shown(desk.answer(number)) for number in (3, 1, 2, 4)] == [[], [], [("put", [4])], [("get", [5])]]
+
+
+def test_writes_that_ask_for_the_same_begin_together_in_order() -> None:
+    desk = Desk()
+    assert shown(desk.send(*map(put, range(1, 6)), put(6, w=1), put(7))) == [("put", [1])]
+    (columns,) = desk.answer(1)
+    assert columns.values == [b"2", b"3", b"4", b"5"]
+    assert shown(desk.answer(2, 3, 4)) == []
+    assert shown(desk.answer(5)) == [("put", [6])]
+
+
+def test_a_batch_begins_without_those_of_its_keys_that_have_to_wait() -> None:
+    desk = Desk()
+    desk.send(put(1, b"b"))
+    batch = {"id": 2, "op": "mput", "keys": [b"a", b"b", b"c", b"b"], "values": [b"1", b"2", b"3", b"4"]}
+    (columns,) = desk.send(batch)
+    assert (columns.keys, columns.slots) == ([b"a", b"c"], [0, 2])
+    assert shown(desk.send(get(3, b"c"))) == []
+    (rest,) = desk.answer(1)
+    assert (rest.keys, rest.slots, rest.values) == ([b"b", b"b"], [1, 3], [b"2", b"4"])
+    assert shown(desk.answer(2)) == [("get", [3])]
+    assert shown(desk.answer(3)) == []
+
+
+def test_a_key_may_stand_several_times_in_a_batch() -> None:
+    desk = Desk()
+    (columns,) = desk.send({"id": 1, "op": "mput", "keys": [b"a", b"a"], "values": [b"1", b"2"]})
+    assert (columns.keys, columns.values, columns.slots) == ([b"a", b"a"], [b"1", b"2"], [0, 1])
+    assert shown(desk.send(put(2, b"a"))) == []
+    assert shown(desk.answer(1)) == [("put", [2])]
+
+
+def test_the_wait_comes_off_the_deadline_and_what_waits_for_all_of_it_is_refused() -> None:
+    desk, out = Desk(), Effects()
+    desk.send(put(1, deadline_ms=60_000), put(2, deadline_ms=1000), put(3, deadline_ms=9000))
+    desk.now = 0.8
+    desk.held.look(desk.now, out)
+    (late,) = out.replies
+    assert (late.id, late.errors[0][1].code, late.errors[0][1].definite) == (2, "overloaded", True)
+    assert desk.held.next([late], desk.now) == []
+    (columns,) = desk.answer(1)
+    assert 7000 < columns.options.deadline_ms < 8051
+
+
+def test_so_many_may_wait_and_no_more() -> None:
+    desk = Desk(most=2)
+    desk.send(*map(put, range(1, 6)))
+    assert desk.refused == [(4, "overloaded"), (5, "overloaded")]
+    assert shown(desk.send(put(6, b"other"))) == [("put", [6])]
+    assert shown(desk.answer(1)) == [("put", [2, 3])]

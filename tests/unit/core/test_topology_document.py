@@ -1,0 +1,101 @@
+"""The topology document as bytes and in its file, and whose votes decide the next one."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.changes import joined, lost, taken, wanted
+from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
+from kvbus.core.topology.paxos import Kept
+from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError
+from kvbus.node.topology_file import TopologyFile
+from kvbus.sim.disk import MemoryDisk
+
+
+def member(name: str) -> Member:
+    return Member(name=name, client=name, peer=name, gossip=name)
+
+
+def known(nodes: int) -> Document:
+    """Return a document that names every member's memory: ``v0``, ``v1`` and so on."""
+    members = [member(f"n{i}") for i in range(nodes)]
+    document = Topology.first(members=members, partitions=8, replicas=3, raft_groups=4).state
+    for i, each in enumerate(members):
+        document = joined(document, each, f"v{i}")
+    return document
+
+
+def test_a_document_with_members_that_came_and_went_is_the_same_after_encoding() -> None:
+    document = joined(lost(known(4), "n2"), member("n9"), "v9")
+    document = taken(document, NodeIndex(4), wanted(document, NodeIndex(4))[:2])
+    assert document.moves
+    assert decode_document(document.encode()) == document
+
+
+def test_a_damaged_document_is_refused_and_a_later_format_says_to_upgrade() -> None:
+    data = known(3).encode()
+    with pytest.raises(ValueError, match="the check fails"):
+        decode_document(data.replace(b'"n1"', b'"n7"', 1))
+    with pytest.raises(ValueError, match="format 3; upgrade kvbus"):
+        decode_document(json.dumps({**json.loads(data), "format": 3}).encode())
+    for broken in (data[:-9], b"[]", b"{}", b"\xff", b"[" * 100_000):
+        with pytest.raises(ValueError, match=r".+"):
+            decode_document(broken)
+
+
+@pytest.mark.parametrize(
+    ("answers", "is_decided"),
+    [
+        ({0: "v0", 1: "v1"}, True),
+        ({0: "v0"}, False),
+        # One that has lost its votes may have given them to another document.
+        ({0: "v0", 1: "new"}, False),
+        ({0: "v0", 1: "new", 2: "newer"}, True),
+        ({0: "v0", 1: "v1", 2: "new"}, True),
+        ({0: "v0", 9: "v9"}, False),
+    ],
+)
+def test_votes_of_a_new_memory_count_only_where_all_voters_gave_theirs(
+    answers: dict[int, str], is_decided: bool
+) -> None:
+    assert known(3).is_decided_by({NodeIndex(node): voter for node, voter in answers.items()}, None) is is_decided
+
+
+def test_the_first_change_needs_all_members() -> None:
+    first = Topology.first(members=[member(f"n{i}") for i in range(3)], partitions=8, replicas=3).state
+    assert not first.is_decided_by({NodeIndex(0): "a", NodeIndex(1): "b"}, None)
+    assert first.is_decided_by({NodeIndex(0): "a", NodeIndex(1): "b", NodeIndex(2): "c"}, None)
+
+
+def test_a_restart_keeps_the_votes_and_a_copy_of_the_directory_votes_under_another_name() -> None:
+    disk, mint = MemoryDisk(), partial(next, iter(["first", "second"]))
+    document = known(3)
+    kept = Kept(document=document, voter="v0", promised=(3, 1), accepted=(2, 0), value=document.next())
+    TopologyFile(disk, "data", mint).save(kept)
+    again = TopologyFile(disk, "data", mint)
+    assert again.read() == document
+    assert again.start(document, is_copy=False) == kept
+    assert again.start(document, is_copy=True) == Kept(document=document, voter="first")
+    # Votes on what is decided by now are of no use.
+    assert again.start(document.next(), is_copy=False) == Kept(document=document.next(), voter="v0")
+
+
+def test_a_damaged_file_is_refused_and_names_the_fix() -> None:
+    disk = MemoryDisk()
+    TopologyFile(disk, "data").save(Kept(document=known(3), voter="v0"))
+    disk.replace("topology.json", disk.read("topology.json").replace(b'"n1"', b'"n7"', 1))
+    with pytest.raises(CorruptionError, match="put back a copy of another node's"):
+        TopologyFile(disk, "data").read()
+
+
+def test_epoch_1_follows_from_the_configuration_whatever_votes_there_are() -> None:
+    disk = MemoryDisk()
+    first = replace(known(3), epoch=FIRST_EPOCH)
+    TopologyFile(disk, "data").save(Kept(document=first, voter="v0"))
+    assert TopologyFile(disk, "data").read() is None

@@ -1,0 +1,36 @@
+"""Receipts of increments are remembered for an hour and more."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvbus.core.keyspace import Keyspace
+from kvbus_modes.cp.frames import Asked
+from kvbus_modes.cp.raft.entries import apply
+from kvbus_modes.cp.requests.counters import Ahead, increments
+
+HOUR_MS = 3_600_000
+HEAD = Keyspace(name="default", mode="cp").engine_head(3)
+
+
+class Records(dict[bytes, bytes]):
+    """What a group has applied."""
+
+    def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in keys]
+
+    def count(self, index: int, once: bytes, time_ms: int) -> bytes:
+        asked = Asked("incr", 0, 0, [HEAD + b"k"], [b"1"], [once], 1000)
+        change, (number,) = increments(asked, Ahead([], index, self.find), time_ms)
+        self.update(apply([change.encode()], index, self.find).records)
+        assert isinstance(number, bytes)
+        return number
+
+
+def test_an_increment_is_remembered_for_an_hour_also_by_a_leader_whose_clock_is_behind() -> None:
+    records, now = Records(), 500_000 * HOUR_MS + 10
+    assert records.count(1, b"a", now) == b"1"
+    for later, time_ms in enumerate((now, now - 20, now + HOUR_MS), 2):
+        assert records.count(later, b"a", time_ms) == b"1"
+    assert records.count(5, b"b", now) == b"2"
+    assert records.count(6, b"a", now + 2 * HOUR_MS) == b"3"

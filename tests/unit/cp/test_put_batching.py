@@ -1,0 +1,40 @@
+"""Puts of CP keyspaces wait for more only under load, and never for long."""
+
+from __future__ import annotations
+
+from kvbus.core.request import DEFAULT_OPTIONS, Options, RequestColumns
+from kvbus_modes.cp.requests.put_batching import Gathering
+
+
+def puts(*keys: bytes, options: Options = DEFAULT_OPTIONS) -> RequestColumns:
+    columns = RequestColumns("put", "default", options)
+    columns.keys = list(keys)
+    return columns
+
+
+def taken(gathering: Gathering, under_way: int, now: float) -> list[list[bytes]]:
+    return [columns.keys for columns in gathering.take(under_way, now)]
+
+
+def test_beside_few_nothing_waits() -> None:
+    gathering = Gathering()
+    gathering.add(puts(b"a"), 1.0)
+    assert taken(gathering, 31, 1.0) == [[b"a"]]
+    assert taken(gathering, 0, 2.0) == []
+
+
+def test_beside_many_they_wait_ten_milliseconds_from_the_first_and_keep_their_order_and_options() -> None:
+    gathering = Gathering()
+    gathering.add(puts(b"b"), 1.0)
+    gathering.add(puts(b"c", options=Options(ttl_ms=5)), 1.005)
+    gathering.add(puts(b"a"), 1.009)
+    assert taken(gathering, 32, 1.009) == []
+    assert taken(gathering, 32, 1.011) == [[b"b", b"a"], [b"c"]]
+    assert gathering.since == 1.0
+
+
+def test_they_go_when_they_far_outnumber_those_under_way() -> None:
+    gathering = Gathering()
+    gathering.add(puts(*[b"k"] * 100), 1.0)
+    assert taken(gathering, 41, 1.0) == []
+    assert len(taken(gathering, 40, 1.0)[0]) == 100

@@ -1,0 +1,36 @@
+"""What nodes say while a Raft replica is carried from one to the other."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvbus.errors import PeerProtocolError
+from kvbus_modes.cp.rebalancing.frames import FINAL, MORE, Ask, Entries, read_ask, read_entries
+
+TOLD = Entries(7, 9, 3, 2, FINAL | MORE, [3, 3], [b"", b"entry"])
+
+
+def test_both_frames_come_as_they_were_sent() -> None:
+    asked = Ask(last=7, last_term=3, applied=5, snapshot=0, parts=2)
+    assert read_ask(asked.encode()) == asked
+    assert read_entries(TOLD.encode()) == TOLD
+
+
+@given(st.binary(max_size=80))
+def test_any_bytes_are_entries_or_refused(data: bytes) -> None:
+    with contextlib.suppress(PeerProtocolError):
+        assert len(read_entries(data).entries) == len(read_entries(data).terms)
+    if len(data) != 36:
+        with pytest.raises(PeerProtocolError):
+            read_ask(data)
+
+
+def test_no_cut_or_longer_frame_is_taken() -> None:
+    data = TOLD.encode()
+    for broken in [*(data[:size] for size in range(1, len(data))), data + b"\0"]:
+        with pytest.raises(PeerProtocolError):
+            read_entries(broken)

@@ -1,0 +1,52 @@
+"""What a node removes of a replica that has moved away is looked at once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from kvbus.consensus.log import GroupLog
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Member, Topology
+from kvbus.core.types import NodeIndex
+from kvbus.sim.disk import MemoryDisk
+from kvbus_modes.cp.raft.snapshots import Snapshots
+from kvbus_modes.cp.rebalancing.source import Giving
+from kvbus_storage import EngineOptions, open_engine
+
+GROUP = 4
+
+
+def test_what_is_left_over_is_removed_in_turns_that_never_begin_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    topology = Topology.first(
+        members=[Member(name="n1", client="n1", peer="n1", gossip="n1")], partitions=8, replicas=1
+    )
+    engine = open_engine(MemoryDisk(), EngineOptions(memory_bytes=1 << 20))
+    keyspace = Keyspace(name="default", mode="cp", n=1, r=1, w=1)
+    keys = [keyspace.engine_head(GROUP) + b"%05d" % number for number in range(5000)]
+    engine.apply(keys, [b"record"] * len(keys))
+    engine.commit()
+    starts: list[bytes] = []
+    scan = engine.scan
+
+    def counted(_: object, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        starts.append(start)
+        return scan(start, end)
+
+    monkeypatch.setattr(type(engine), "scan", counted)
+    snapshots = Snapshots(engine, {}, [keyspace], topology)
+    giving = Giving(
+        NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
+    )
+    giving.left_over[GROUP] = None
+    turns = 0
+    while giving.left_over:
+        giving.remove_some(Effects())
+        engine.commit()
+        turns += 1
+    assert turns > 3
+    assert starts == sorted(set(starts))
+    assert not snapshots.has_records(GROUP)
+    assert GROUP in giving.absent

@@ -1,0 +1,74 @@
+"""A Raft replica that is carried to another node goes on there with its term, its vote and its log."""
+
+from __future__ import annotations
+
+from kvbus.consensus.log import GroupLog
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects
+from kvbus.core.topology import Member, Topology
+from kvbus.core.types import Epoch, NodeIndex
+from kvbus.sim.disk import MemoryDisk
+from kvbus_modes.cp.raft.snapshots import Snapshots
+from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, MORE, Entries
+from kvbus_modes.cp.rebalancing.target import Copy, Taking
+from kvbus_storage import EngineOptions, open_engine
+
+GIVER, TAKER = NodeIndex(0), NodeIndex(1)
+GROUP, PLACE = 4, 3
+
+
+class Desk:
+    """A taker of one group's replica; what it is sent is durable before it looks again."""
+
+    def __init__(self) -> None:
+        members = [Member(name=name, client=name, peer=name, gossip=name) for name in ("n1", "n2")]
+        topology = Topology.first(members=members, partitions=8, replicas=1)
+        self.engine = open_engine(MemoryDisk(), EngineOptions(memory_bytes=1 << 20))
+        links = Links(TAKER, 2)
+        links.set(GIVER, True)
+        spaces = [Keyspace(name="default", mode="cp", n=1, r=1, w=1)]
+        snapshots = Snapshots(self.engine, {}, spaces, topology)
+        self.taking = Taking(self.engine, links, snapshots, self.store, lambda: Epoch(PLACE))
+        self.taking.copies[GROUP] = Copy(GroupLog(self.engine.raft_log, GROUP, 1, PLACE), PLACE, is_moving=True)
+        self.look()
+
+    def store(self, number: int, log: GroupLog, last: int) -> None:
+        self.engine.raft_log.apply(number, last, [], [])
+
+    def look(self) -> list[int]:
+        self.engine.commit()
+        return self.taking.look({GROUP: (GIVER,)}, 0.0, Effects())
+
+    def take(self, told: Entries) -> None:
+        self.taking.take(GIVER, GROUP, told.encode(), 0.0, Effects())
+
+    def restarted(self) -> GroupLog:
+        return GroupLog(self.engine.raft_log, GROUP, 2, PLACE)
+
+
+def test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote() -> None:
+    desk = Desk()
+    desk.take(Entries(0, 1, 5, 2, FINAL | MORE, [4], [b""]))
+    assert desk.look() == []
+    desk.take(Entries(1, 2, 5, 2, FINAL, [5], [b""]))
+    assert desk.look() == []
+    assert desk.look() == [GROUP]
+    log = desk.restarted()
+    assert (log.term, log.vote, log.last, log.applied, log.learner) == (5, 2, 2, 2, 0)
+
+
+def test_a_replica_whose_giver_had_forgotten_its_votes_begins_as_a_learner() -> None:
+    desk = Desk()
+    desk.take(Entries(0, 0, 0, 0, FINAL | FORGETFUL, [], []))
+    assert desk.look() == [GROUP]
+    assert desk.restarted().learner > 0
+
+
+def test_a_copy_in_advance_does_not_take_the_place_that_its_giver_has_left_to_another_node() -> None:
+    desk = Desk()
+    copy = desk.taking.copies[GROUP] = Copy(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
+    desk.look()
+    desk.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
+    assert desk.look() + desk.look() == []
+    assert copy.log.learner > 0

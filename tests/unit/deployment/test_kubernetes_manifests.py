@@ -1,0 +1,119 @@
+"""The manifests in kubernetes/: as Kubernetes wants them, and with settings that a node takes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvbus.config.loader import load_config
+from tests.tidy.tree import CHECKOUT
+
+FOLDER = CHECKOUT / "kubernetes"
+VERSIONS = ("1.27", "1.33")
+
+
+def validator() -> Any:
+    """Return the package that has Kubernetes' own schemas; only CI installs it for all tests."""
+    try:
+        return import_module("kubernetes_validate")
+    except ModuleNotFoundError:
+        pytest.skip("there is no kubernetes-validate: make kubernetes")
+
+
+def documents() -> list[dict[str, Any]]:
+    validator()
+    yaml = import_module("yaml")
+    return [each for path in sorted(FOLDER.glob("*.yaml")) for each in yaml.safe_load_all(path.read_text("utf-8"))]
+
+
+def of_kind(kind: str) -> dict[str, Any]:
+    return next(each for each in documents() if each["kind"] == kind)
+
+
+def environment(container: dict[str, Any]) -> dict[str, str]:
+    """Return a container's variables in the namespace ``data``; ``$(NAME)`` refers to an earlier variable."""
+    variables: dict[str, str] = {}
+    for each in container["env"]:
+        if each.get("valueFrom") == {"fieldRef": {"fieldPath": "metadata.namespace"}}:
+            variables[each["name"]] = "data"
+        else:
+            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], each["value"])
+    return variables
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_kubernetes_takes_every_manifest(version: str) -> None:
+    for each in documents():
+        validator().validate(each, version, strict=True)
+
+
+def test_a_wrong_key_is_found() -> None:
+    wrong = of_kind("StatefulSet")
+    wrong["spec"]["replica"] = 3
+    with pytest.raises(validator().ValidationError):
+        validator().validate(wrong, VERSIONS[0], strict=True)
+
+
+@pytest.mark.parametrize(("pod", "members", "join"), [("kvbus-0", 3, 0), ("kvbus-2", 3, 0), ("kvbus-3", 1, 3)])
+def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: int) -> None:
+    container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
+    variables = environment(container)
+    (script,) = container["args"]
+    begin, end = script.split("exec kvbus node --config /dev/null")
+    assert not end.strip()
+    program = (
+        "import json, os; from pathlib import Path; from kvbus.config.loader import load_config\n"
+        "config = load_config(Path('/dev/null'), os.environ)\n"
+        "members = config.members\n"
+        "print(json.dumps([config.name, len(members), len(config.join), members[0].client, config.rejoin]))"
+    )
+    done = subprocess.run(
+        [*container["command"], f'{begin}exec "$PYTHON" -c "$PROGRAM"'],
+        env={**os.environ, **variables, "HOSTNAME": pod, "PYTHON": sys.executable, "PROGRAM": program},
+        cwd=CHECKOUT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    first = pod if join else "kvbus-0"
+    assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400", bool(join)]
+
+
+def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map() -> None:
+    assert [(rule["resources"], rule["resourceNames"], rule["verbs"]) for rule in of_kind("Role")["rules"]] == [
+        (["statefulsets/scale"], [of_kind("StatefulSet")["metadata"]["name"]], ["get", "patch"]),
+        (["configmaps"], [of_kind("ConfigMap")["metadata"]["name"]], ["get", "patch"]),
+    ]
+
+
+def test_the_controller_is_started_with_options_that_there_are() -> None:
+    container = of_kind("Deployment")["spec"]["template"]["spec"]["containers"][0]
+    told = subprocess.run(
+        [*container["command"], *container["args"], "--help"],
+        env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert told.returncode == 0, told.stderr
+
+
+def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
+    container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
+    config = load_config(Path("/dev/null"), environment(container) | {"KVBUS_NODE__NAME": "kvbus-0"})
+    assert config.client_domain == "data.svc"
+    assert of_kind("Service")["spec"]["publishNotReadyAddresses"] is True
+
+
+def test_the_autoscaler_mounts_no_credentials_but_its_own() -> None:
+    (volume,) = of_kind("Deployment")["spec"]["template"]["spec"]["volumes"]
+    assert volume["secret"].get("items") == [{"key": "admin.key", "path": "admin.key"}]

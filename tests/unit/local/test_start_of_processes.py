@@ -1,0 +1,65 @@
+"""Processes that kvbus starts: what lies in the current folder is nothing to them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import kvbus
+from kvbus.local.process import DetachedProcess, module_environment, run_module
+from kvbus.runtime.transport.sockets import check_addresses
+from tests.live.command_server import environment
+
+POOL = """
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from kvbus.system.child_process import import_nothing_from_here
+import_nothing_from_here()
+with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
+    print(pool.submit(abs, -7).result())
+"""
+
+
+@pytest.fixture
+def strange_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Be in a folder whose files have the names of modules."""
+    for name in ("queue", "types", "select", "signal"):
+        (tmp_path / f"{name}.py").write_text("jobs = []")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_a_node_imports_nothing_from_the_current_folder(strange_folder: Path) -> None:
+    done = subprocess.run(run_module("kvbus", "--version"), env=environment(), capture_output=True, check=True)
+    assert done.stdout.decode() == f"kvbus {kvbus.__version__}\n"
+
+
+def test_a_worker_imports_nothing_from_the_current_folder(strange_folder: Path) -> None:
+    done = subprocess.run([sys.executable, "-P", "-c", POOL], env=environment(), capture_output=True, check=False)
+    assert (done.stdout, done.stderr) == (b"7\n", b"")
+
+
+def test_a_checkout_that_is_the_current_folder_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    root = Path(kvbus.__file__).parents[1]
+    monkeypatch.setenv("PYTHONPATH", "modes")
+    monkeypatch.chdir(root)
+    assert module_environment()["PYTHONPATH"] == f"modes{os.pathsep}{root}"
+
+
+# Where warnings are errors, a socket that is left open is never closed, and its context waits for it for ever.
+@pytest.mark.timeout(20)
+def test_addresses_are_checked_without_a_socket_left_open() -> None:
+    check_addresses({"client": "tcp://127.0.0.1:*", "peer": "tcp://127.0.0.1:*"})
+
+
+def test_nobody_is_warned_of_a_node_that_outlives_its_command() -> None:
+    process = DetachedProcess([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
+    pid, pipe = process.pid, process.stdin
+    assert pipe is not None
+    del process
+    pipe.close()
+    os.waitpid(pid, 0)

@@ -1,0 +1,78 @@
+"""Whom a node asks before it starts: members that it is yet to join, or that would look for it elsewhere."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvbus.config.loader import Listen, NodeConfig
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology import Member
+from kvbus.core.topology.changes import joined, weighed
+from kvbus.core.topology.document import Document
+from kvbus.node.data_directory import DataDirectory, topology_of
+from kvbus.sim.disk import MemoryDisk
+
+WALL_MS = 1_780_000_000_000
+
+
+def member(name: str, place: str = "") -> Member:
+    return Member(name=name, client=f"tcp://{place or name}:1", peer=f"{place}{name}", gossip=f"{place}{name}")
+
+
+FOUNDERS = tuple(map(member, ("n1", "n2", "n3")))
+FIRST = NodeConfig(
+    name="n3", data_dir="d", listen=Listen(client="", peer="", gossip="", http=""), cluster="c", partitions=16,
+    replicas=3, members=FOUNDERS, keyspaces={"default": Keyspace(name="default")},
+)  # fmt: skip
+
+
+class Members:
+    """Stands for the running cluster, which takes in whoever asks; ``asked`` has whom and with which vote."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.document = weighed(topology_of(FIRST, None).state, "n1", 2.0)
+        self.config = config
+        self.asked: list[tuple[object, str]] = []
+
+    def take_in(self, addresses: object, voter: str) -> tuple[Document, str]:
+        self.asked.append((addresses, voter))
+        mine = next(each for each in self.config.members if each.name == self.config.name)
+        self.document = joined(self.document, mine, voter or "new")
+        return self.document, voter or "new"
+
+
+def start(disk: MemoryDisk, config: NodeConfig, members: Members) -> DataDirectory:
+    members.config = config
+    return DataDirectory(disk, config, lambda event, fields: None, wall_ms=WALL_MS, join=members.take_in)
+
+
+def test_a_node_that_has_moved_asks_again_and_keeps_its_votes() -> None:
+    disk, joining = MemoryDisk(), replace(FIRST, members=(member("n3"),), join=("tcp://n1:1",))
+    members = Members(joining)
+    assert start(disk, joining, members).kept.voter == "new"
+    start(disk, joining, members)
+    assert members.asked == [(("tcp://n1:1",), "")]
+    moved = start(disk, replace(joining, members=(member("n3", "b"),)), members)
+    assert members.asked[1:] == [(("tcp://n1:1",), "new")]
+    assert moved.topology.members[2].peer == "bn3"
+    assert moved.kept.voter == "new"
+    assert start(disk, replace(joining, members=(member("n3", "b"),)), members).topology.epoch == moved.topology.epoch
+    assert len(members.asked) == 2
+
+
+@pytest.mark.parametrize("place", ["", "b"])
+def test_a_founder_that_has_moved_asks_the_members_that_it_knows(place: str) -> None:
+    disk, members = MemoryDisk(), Members(FIRST)
+    before = start(disk, FIRST, members)
+    before.save_topology(replace(before.kept, document=members.document))
+    start(disk, replace(FIRST, members=(*FOUNDERS[:2], member("n3", place))), members)
+    assert [addresses for addresses, _ in members.asked] == [["tcp://n1:1", "tcp://n2:1"]] * bool(place)
+
+
+def test_a_member_that_comes_back_keeps_the_weight_that_the_cluster_gave_it() -> None:
+    document = weighed(topology_of(FIRST, None).state, "n3", 2.0)
+    after = joined(document, member("n3", "b"), "another")
+    assert after.entries[2].member == replace(member("n3", "b"), weight=2.0)
+    assert after.goal == document.goal

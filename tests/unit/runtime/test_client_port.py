@@ -1,0 +1,262 @@
+"""The clients' port: replies that nobody reads, requests that nobody has time for."""
+
+from __future__ import annotations
+
+from itertools import count
+from time import sleep
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+import zmq
+
+from kvbus.core.metrics import Metrics
+from kvbus.core.request import Call, ClientOrigin
+from kvbus.core.tick import Tick
+from kvbus.ports.mode import Limits
+from kvbus.runtime.transport.client_port import ClientPort
+from kvbus.wire.cbor import decode_map, dumps
+from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
+
+MIB = 1 << 20
+
+
+class Tracker:
+    """ZeroMQ's word on one message."""
+
+    def __init__(self) -> None:
+        self.done = False
+
+
+class Router:
+    """A ROUTER whose clients read when the test says so. ``waiting`` holds the frames of one message to receive."""
+
+    def __init__(self) -> None:
+        self.copy_threshold = 0
+        self.refusal: int | None = None
+        self.sent: list[bytes] = []
+        self.trackers: list[Tracker] = []
+        self.waiting: list[bytes] = []
+
+    def recv(self, flags: int, *, copy: bool = True) -> object:
+        if not self.waiting:
+            raise zmq.Again
+        frame = self.waiting.pop(0)
+        return frame if copy else SimpleNamespace(bytes=frame, more=bool(self.waiting))
+
+    def getsockopt(self, option: int) -> int:
+        return int(zmq.POLLIN if option == zmq.EVENTS else 1) if self.waiting else 0
+
+    def send(self, frame: bytes, flags: int, *, copy: bool = True, track: bool = False) -> Tracker | None:
+        if self.refusal is not None:
+            raise zmq.ZMQError(self.refusal)
+        self.sent.append(frame)
+        if not track:
+            return None
+        self.trackers.append(Tracker())
+        return self.trackers[-1]
+
+    def read_all(self) -> None:
+        for tracker in self.trackers:
+            tracker.done = True
+
+
+class Connections:
+    """Connections that never close. Each is named by its routing id."""
+
+    def __init__(self):
+        self.routes = {}
+
+    def origin(self, routing_id, frame=None):
+        self.routes[routing_id] = routing_id
+        return ClientOrigin(routing_id, False)
+
+    def poll(self, *, is_drained):
+        return False
+
+
+class Room:
+    """A port, and what its clients were told."""
+
+    def __init__(self) -> None:
+        self.router = Router()
+        self.intake = Intake({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
+        self.connections = Connections()
+        self.port = ClientPort(self.router, self.intake, 4 * MIB, Metrics(), self.connections)
+
+    def reply(self, size: int, kind: str = "get", client: bytes = b"one") -> str:
+        """Send a reply with ``size`` bytes; return what became of it."""
+        call = Call(self.connections.origin(client), 7, kind, kind, 1, False)
+        call.tokens[0] = bytes(size)
+        before = len(self.router.sent)
+        self.port.reply(call)
+        if len(self.router.sent) == before:
+            return "dropped"
+        reply = decode_map(self.router.sent[-1])
+        return "ok" if reply["ok"] else str(cast("dict[str, object]", reply["error"])["code"])
+
+    def ask(self, op: str, client: bytes = b"one", **fields: object) -> str:
+        """Let a request arrive; return "begun", the code that it is refused with, or "dropped"."""
+        self.router.waiting = [client, dumps({"id": 7, "op": op, "key": b"k", **fields})]
+        before, tick = len(self.router.sent), Tick(0.0, 0)
+        self.port.receive()
+        for call in self.intake.hand_over(tick):
+            self.port.reply(call)
+        if tick.requests:
+            return "begun"
+        if len(self.router.sent) == before:
+            return "dropped"
+        reply = decode_map(self.router.sent[-1])
+        assert reply["id"] == 7
+        return str(cast("dict[str, object]", reply["error"])["code"])
+
+
+def test_reads_are_refused_at_16_mib_of_unread_replies_whatever_their_size() -> None:
+    for size in (2 * MIB, 100_000, 3000):
+        room = Room()
+        taken = next(count for count in range(20_000) if room.reply(size) == "overloaded")
+        assert 13 * MIB < taken * size < 17 * MIB
+        assert room.reply(size, "put") == "ok"
+        assert room.reply(size, client=b"another") == "ok"
+        assert len(room.router.trackers) < 70
+
+
+def test_one_reply_is_let_through_whatever_its_size() -> None:
+    room = Room()
+    assert [room.reply(size) for size in (3000, 20 * MIB, MIB)] == ["ok", "ok", "overloaded"]
+    room.router.read_all()
+    assert room.reply(20 * MIB) == "ok"
+
+
+def test_a_client_that_reads_again_is_served_again() -> None:
+    room = Room()
+    for _ in range(3):
+        while room.reply(MIB) == "ok":
+            pass
+        assert room.reply(MIB) == "overloaded"
+        room.router.read_all()
+        assert {room.reply(MIB) for _ in range(10)} == {"ok"}
+
+
+def test_a_client_that_leaves_too_much_unread_has_no_reads_done_until_half_of_it_is_gone() -> None:
+    room = Room()
+    assert room.ask("get") == "begun"
+    while room.reply(2 * MIB) == "ok":
+        pass
+    for _ in range(2):
+        assert room.ask("get") == "overloaded"
+        assert room.ask("put", value=b"v") == "begun"
+        assert room.ask("get", client=b"another") == "begun"
+        room.router.trackers[0].done = True
+    for tracker in room.router.trackers[:4]:
+        tracker.done = True
+    assert room.ask("get") == "begun"
+
+
+def test_a_client_that_has_no_room_for_a_refusal_is_asked_again_when_it_has_read() -> None:
+    room = Room()
+    room.router.refusal = zmq.EAGAIN
+    assert room.reply(10) == "dropped"
+    assert (room.ask("get"), room.ask("put", value=b"v")) == ("dropped", "begun")
+    room.router.refusal = None
+    sleep(0.005)
+    assert (room.ask("get"), room.ask("get")) == ("overloaded", "begun")
+
+
+def test_who_takes_nothing_and_goes_on_asking_is_told_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    room = Room()
+    while room.reply(2 * MIB) == "ok":
+        pass
+    assert {room.ask("get") for _ in range(2000)} == {"overloaded"}
+    monkeypatch.setattr("kvbus.runtime.transport.unread_replies._STUCK_SECONDS", 0.0)
+    assert {room.ask("get") for _ in range(10)} == {"dropped"}
+    room.router.read_all()
+    sleep(0.005)
+    assert (room.ask("get"), room.ask("get")) == ("overloaded", "begun")
+
+
+def test_replies_that_were_not_sent_are_not_waited_for() -> None:
+    for refusal in (zmq.EHOSTUNREACH, zmq.EAGAIN):
+        room = Room()
+        room.router.refusal = refusal
+        assert {room.reply(MIB, kind) for _ in range(40) for kind in ("get", "put")} == {"dropped"}
+        assert room.port.dropped_replies_total == 80
+        room.router.refusal = None
+        assert {room.reply(MIB) for _ in range(10)} == {"ok"}
+
+
+def test_clients_that_went_are_forgotten_and_those_that_owe_are_not() -> None:
+    room = Room()
+    while room.reply(MIB, client=b"owing") == "ok":
+        pass
+    for number in range(5000):
+        assert room.reply(100, client=b"%d" % number) == "ok"
+    assert room.reply(MIB, client=b"owing") == "overloaded"
+
+
+def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool = False) -> list[object]:
+    """Send requests at once, let the port have its turns, and return what each is told, by id; "taken" is no reply."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
+    for socket in (router, dealer):
+        socket.set_hwm(0)
+    try:
+        router.bind("inproc://port")
+        dealer.connect("inproc://port")
+        intake = Intake({}, Limits())
+        port = ClientPort(router, intake, 4 * MIB, Metrics(), Connections())
+        for number in range(count):
+            dealer.send_multipart([*([b""] if delimited else []), dumps({"id": number, **body})])
+        told: list[object] = ["taken"] * count
+        taken = 0
+        more = True
+        while more:
+            tick = Tick(0.0, 0)
+            more = port.receive()
+            for call in intake.hand_over(tick):
+                port.reply(call)
+            taken += len(tick.node_requests)
+        while dealer.poll(0):
+            reply = decode_map(dealer.recv_multipart()[-1])
+            error = cast("dict[str, object]", reply["error"])
+            told[cast("int", reply["id"])] = error["code"]
+            assert error["definite"] is True
+        assert told.count("taken") == taken
+        return told
+    finally:
+        context.destroy(0)
+
+
+def test_a_flood_after_a_quiet_time_leaves_the_node_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, received = count(1000.0, 0.001), count()
+
+    class Flood(Router):
+        def recv(self, flags: int, *, copy: bool = True) -> bytes:
+            assert next(received) < 30_000, "it is still taking requests in"
+            return b"client" if copy else cast("bytes", zmq.Frame(b"body"))
+
+        def getsockopt(self, option: int) -> int:
+            return int(zmq.POLLIN) if option == zmq.EVENTS else 0
+
+    monkeypatch.setattr("kvbus.runtime.transport.client_port.monotonic", lambda: next(now))
+    port = ClientPort(Flood(), Intake({}, Limits()), 4 * MIB, Metrics(), Connections())
+    assert port.receive()
+
+
+@pytest.mark.parametrize("delimited", [False, True])
+def test_more_requests_than_may_wait_are_refused_and_none_is_lost(
+    monkeypatch: pytest.MonkeyPatch, delimited: bool
+) -> None:
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
+    assert outcomes_of_a_burst(5000, {"op": "ping"}, delimited=delimited) == ["taken"] * 5000
+    monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 100)
+    told = outcomes_of_a_burst(1000, {"op": "ping"}, delimited=delimited)
+    assert told == ["taken"] * 612 + ["overloaded"] * 388
+
+
+def test_few_large_requests_fill_the_room_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 3 * MIB)
+    told = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})
+    assert told == ["bad_request"] * 12 + ["overloaded"] * 8

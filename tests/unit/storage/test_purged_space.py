@@ -1,0 +1,92 @@
+"""The space of purged keys comes back by what a node does once a second, without a command."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvbus.sim.disk import MemoryDisk
+from kvbus_storage import EngineOptions, LsmEngine
+from tests.unit.storage.lsm_workload import Clock, LateWorker, drain, opened, state_of
+
+PLAIN = EngineOptions(
+    memory_bytes=1 << 24, table_bytes=1 << 17, level1_bytes=1 << 20, guard_bytes=1 << 18, compression="none"
+)
+BATCH = 256
+
+
+def key(number: int) -> bytes:
+    return b"%08x" % (number * 2654435761 % 2**32)
+
+
+def pass_time(engine: LsmEngine, worker: LateWorker, clock: Clock, seconds: int) -> None:
+    for _ in range(seconds):
+        clock.now_s += 1
+        engine.flush_due()
+        engine.compact_due()
+        drain(worker)
+
+
+def write(engine: LsmEngine, numbers: range) -> None:
+    for begin in range(numbers.start, numbers.stop, BATCH):
+        keys = [key(number) for number in numbers[begin - numbers.start :][:BATCH]]
+        engine.apply(keys, [each * 12 for each in keys])
+        engine.commit()
+
+
+def purge(engine: LsmEngine, numbers: range) -> None:
+    for begin in range(0, len(numbers), BATCH):
+        engine.purge([key(number) for number in numbers[begin : begin + BATCH]])
+        engine.commit()
+
+
+@pytest.mark.parametrize("others", [0, 20_000])
+def test_space_of_many_purged_keys_comes_back_within_about_a_minute(others: int) -> None:
+    clock = Clock()
+    engine, worker = opened(MemoryDisk(), PLAIN, clock)
+    write(engine, range(others))
+    engine.flush()
+    pass_time(engine, worker, clock, 5)
+    before = engine.stats()
+    write(engine, range(others, others + 5000))
+    engine.flush()
+    pass_time(engine, worker, clock, 5)
+    assert engine.stats()["table_bytes"] > before["table_bytes"] + 250_000
+    full = engine.stats()
+    purge(engine, range(others, others + 5000))
+    pass_time(engine, worker, clock, 65)
+    after = engine.stats()
+    assert after["keys"] == others
+    assert after["table_bytes"] <= before["table_bytes"] * 1.01
+    assert after["flushes"] == full["flushes"] + 1
+    assert after["compacted_bytes"] - full["compacted_bytes"] <= 2.5 * before["table_bytes"]
+    assert len(state_of(engine)) == others
+
+
+def test_removals_that_a_start_finds_in_the_log_give_space_back() -> None:
+    disk, clock = MemoryDisk(), Clock()
+    engine, worker = opened(disk, PLAIN, clock)
+    write(engine, range(5000))
+    engine.flush()
+    pass_time(engine, worker, clock, 5)
+    purge(engine, range(5000))
+    engine, worker = opened(disk.kill(), PLAIN, clock)
+    pass_time(engine, worker, clock, 65)
+    assert engine.stats()["table_bytes"] == 0
+
+
+def test_few_removals_call_for_no_flush_and_for_no_compaction() -> None:
+    clock = Clock()
+    engine, worker = opened(MemoryDisk(), replace(PLAIN, level0_runs=9), clock)
+    write(engine, range(20_000))
+    engine.flush()
+    pass_time(engine, worker, clock, 5)
+    before = engine.stats()
+    purge(engine, range(999))
+    pass_time(engine, worker, clock, 3000)
+    assert engine.stats()["flushes"] == before["flushes"]
+    engine.flush()
+    pass_time(engine, worker, clock, 100)
+    assert engine.stats()["compactions"] == before["compactions"]
+    assert engine.stats()["flushes"] == before["flushes"] + 1

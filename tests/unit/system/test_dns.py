@@ -1,0 +1,61 @@
+"""Names are looked up beside each other, and an answer is kept while there is no newer one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from threading import Event
+from time import monotonic, sleep
+
+from kvbus.system.dns import HostNames, resolve
+
+
+def answer_of(names: HostNames, host: str, unlike: Sequence[str] = ()) -> Sequence[str]:
+    give_up = monotonic() + 10.0
+    while (found := names.addresses(host)) == unlike:
+        assert monotonic() < give_up
+        sleep(0.001)
+    return found
+
+
+def test_a_lookup_that_hangs_keeps_no_later_one_and_no_other_name_waiting() -> None:
+    end, asked = Event(), []
+
+    def hang_at_first(host: str) -> Sequence[str]:
+        asked.append(host)
+        if asked.count(host) == 1 and host == "dead":
+            end.wait()
+            return ["10.0.0.1"]
+        return ["10.0.0.2"]
+
+    names = HostNames(hang_at_first)
+    try:
+        names.look_up("dead", 0.0)
+        names.look_up("alive", 0.0)
+        assert answer_of(names, "alive") == ["10.0.0.2"]
+        names.look_up("dead", 0.1)
+        assert asked.count("dead") == 1, "not more often than every few seconds"
+        names.look_up("dead", 5.0)
+        assert answer_of(names, "dead") == ["10.0.0.2"]
+    finally:
+        end.set()
+
+
+def test_a_name_without_an_address_keeps_the_one_that_it_had() -> None:
+    answers: list[Sequence[str]] = [["10.0.0.1"]]
+
+    def forget(_host: str) -> Sequence[str]:
+        if not answers:
+            raise OSError("unknown name")
+        return answers.pop()
+
+    names = HostNames(forget)
+    names.look_up("n1", 0.0)
+    assert answer_of(names, "n1") == ["10.0.0.1"]
+    names.look_up("n1", 5.0)
+    names.look_up("n1", 10.0)
+    assert names.addresses("n1") == ["10.0.0.1"]
+
+
+def test_addresses_come_once_each_and_numeric() -> None:
+    assert set(resolve("localhost")) <= {"127.0.0.1", "::1"}
+    assert len(resolve("127.0.0.1")) == 1
