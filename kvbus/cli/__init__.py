@@ -1,1 +1,1 @@
-"""The ``kvbus`` command: one file a noun. Heavy imports wait inside the commands, so that each starts quickly."""
+"""The ``kvbus`` command line. Commands import heavy modules lazily, so that they start quickly."""

@@ -1,4 +1,4 @@
-"""Find the cluster that a command is for, and talk to it."""
+"""Locating and connecting to the cluster that a command operates on."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 Routing = Literal["direct", "topology"]
 _CONNECT_SECONDS = 1.0
 _LOOK_UP_SECONDS = 2.0
-"""For looking a name up and trying its addresses; a name server that does not answer takes ten."""
+"""The time limit for resolving a host name and trying its addresses. An unresponsive DNS server would take 10 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """A member as the topology tells it."""
+    """A member as described in one node's ``topology`` reply."""
 
     name: str
     client: str
@@ -41,31 +41,34 @@ class NodeView:
     rack: str
     weight: float
     status: str
-    """By the gossip of all nodes: ``up``, ``suspect`` or ``down``."""
+    """The status according to gossip: ``up``, ``suspect`` or ``down``."""
     witnesses: tuple[str, ...]
-    """Who suspects it."""
+    """The names of the nodes that suspect this member."""
     link: str
-    """What the node that answers sees of it: ``up``, ``silent`` or ``down``."""
+    """The state of the responding node's link to this member: ``up``, ``silent`` or ``down``."""
     is_gone: bool = False
-    """Whether it has left the cluster; its short id is never given again."""
+    """Whether the member has left the cluster. Its short id is never reused."""
     is_leaving: bool = False
-    """Whether the others are taking over what it holds."""
+    """Whether the member is being decommissioned."""
     node_id: str = ""
-    """Its data directory's id; empty where the node that answers has not met it."""
+    """The id of the member's data directory. Empty if the responding node has never been in contact with it."""
     is_witness: bool = False
-    """Whether it votes in CP keyspaces and holds no data."""
+    """Whether the member is a witness, which votes in CP keyspaces and holds no data."""
 
 
 _chosen_key: list[Path] = []
 
 
 def choose_key(key: Path | None) -> None:
-    """Take the key file that the user names before the command: it goes before all others."""
+    """Record the credentials file from the global ``--key`` option, which overrides all other sources."""
     _chosen_key[:] = [] if key is None else [key]
 
 
 def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
-    """Return the key file to use: the user's, or that of a local cluster, which may need none; None: KVBUS_KEY's."""
+    """Return the credentials file from ``--key``, or else the one that a local cluster needs, if any.
+
+    None means that the client uses ``KVBUS_KEY``.
+    """
     if _chosen_key:
         return _chosen_key[0]
     folder, connect = told_place(folder, connect)
@@ -73,7 +76,7 @@ def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
 
 
 class Target(NamedTuple):
-    """A node to talk to: its client address, who must answer there, and the key file that it wants to see."""
+    """A node to connect to: its client address, its expected identity and the credentials file to use."""
 
     address: str
     member: MemberId
@@ -81,9 +84,9 @@ class Target(NamedTuple):
 
 
 def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
-    """Return the members by short id, out of a node's reply to ``topology``.
+    """Return the members in a ``topology`` reply, indexed by short id.
 
-    A node that listens everywhere tells no address: it is the one that was ``reached``.
+    A node that listens on a wildcard address reports no usable address, so ``reached`` is used instead.
     """
     return [
         NodeView(
@@ -92,7 +95,7 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
             dc=str(entry["dc"]),
             rack=str(entry["rack"]),
             weight=float(cast("float", entry["weight"])),
-            # A node of an earlier version tells only its link.
+            # Older versions report only the link state.
             status=str(entry.get("gossip_status", entry["status"])),
             witnesses=tuple(map(str, cast("Sequence[object]", entry.get("witnesses", ())))),
             link=str(entry["status"]),
@@ -106,11 +109,11 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
 
 
 def addresses(folder: Path | None, connect: str | None) -> list[str]:
-    """Return the client addresses to try, in order: from ``--connect``, ``--dir``, or their variables.
+    """Return the client addresses to try in order, from ``--connect``, ``--dir`` or the environment.
 
     Raises:
-        typer.BadParameter: nothing says where the cluster is, or an address is malformed.
-        ConfigError: the folder holds no cluster.
+        typer.BadParameter: No cluster is specified, or an address is malformed.
+        ConfigError: The directory does not contain a cluster.
     """
     folder, connect = told_place(folder, connect)
     if connect is not None:
@@ -124,7 +127,7 @@ def addresses(folder: Path | None, connect: str | None) -> list[str]:
 
 
 def told_place(folder: Path | None, connect: str | None) -> tuple[Path | None, str | None]:
-    """Return what the options say, or else their variables."""
+    """Return ``--dir`` and ``--connect``, or their environment variables if neither option is given."""
     if connect is None and folder is None:
         connect = os.environ.get("KVBUS_CONNECT") or None
         named = os.environ.get("KVBUS_DIR")
@@ -142,17 +145,20 @@ def _checked(given: str) -> str:
 
 
 def listens(address: str) -> bool:
-    """Say whether somebody takes connections at ``tcp://host:port``."""
+    """Return whether ``tcp://host:port`` accepts connections."""
     return _connects(address) is True
 
 
 def is_refused(address: str) -> bool:
-    """Say whether the machine of ``tcp://host:port`` answers that nobody listens there."""
+    """Return whether ``tcp://host:port`` actively refuses connections."""
     return _connects(address) is False
 
 
 def _connects(address: str) -> bool | None:
-    """Try to connect; None when nothing is known, because nobody answered or there is no such address."""
+    """Return True if a connection succeeds and False if it is refused.
+
+    Return None if the host does not respond or cannot be resolved.
+    """
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     found: list[bool] = []
 
@@ -173,23 +179,23 @@ def _connects(address: str) -> bool | None:
 
 
 def moving_replicas(topology: Mapping[str, object]) -> Sequence[tuple[int, int | None, int]]:
-    """Return the replicas that are still to move: partition, from whom, to whom; of an earlier version's node none."""
+    """Return the pending replica moves as (partition, source, target). Older versions report none."""
     return cast("Sequence[tuple[int, int | None, int]]", topology.get("moving", ()))
 
 
 class Progress(NamedTuple):
-    """How many replicas of partitions are still to move to another node, and how many there are."""
+    """Rebalancing progress: the number of replicas still to move, and the total number of replicas."""
 
     moving: int
     replicas: int
 
     @classmethod
     def of(cls, topology: Mapping[str, object]) -> Progress:
-        """Read it out of a node's reply to ``topology``."""
+        """Extract the progress from a ``topology`` reply."""
         return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
 
     def text(self, leaving: Sequence[str], stats: Sequence[Mapping[str, int]] = ()) -> str:
-        """Tell it for people, with who is leaving and what the nodes' ``stats`` say; empty where nothing moves."""
+        """Describe the progress, using the ``leaving`` nodes and the nodes' ``stats``. Return "" when idle."""
         verb = "is" if len(leaving) == 1 else "are"
         whose = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
         if leaving and not self.moving:
@@ -208,7 +214,7 @@ NOTHING_MOVES = Progress(0, 0)
 
 
 class Connection:
-    """A client of one node, which coordinates, and what that node says about the cluster."""
+    """A client connected to one coordinator node, with cached information about the cluster."""
 
     def __init__(self, client: Client, keyspace: str, address: str, key: str | Path | None) -> None:
         self.client = client
@@ -218,17 +224,17 @@ class Connection:
 
     @cached_property
     def hello(self) -> Mapping[str, object]:
-        """The node's introduction."""
+        """The node's ``hello`` reply."""
         return self.client.hello()
 
     @cached_property
     def topology(self) -> Mapping[str, object]:
-        """The cluster's members and who owns what, as the node knows it."""
+        """The node's view of the members and of partition ownership."""
         return self.client.topology()
 
     @property
     def nodes(self) -> list[NodeView]:
-        """The members by short id."""
+        """All current and former members, indexed by short id."""
         return node_views(self.topology, self._address)
 
     @property
@@ -237,22 +243,22 @@ class Connection:
         return [node for node in self.nodes if not node.is_gone]
 
     def target(self, node: NodeView) -> Target:
-        """Return a member as one to talk to."""
+        """Return the connection details of a member."""
         return Target(node.client, MemberId(str(self.hello["cluster"]), node.name, node.node_id), self.key)
 
     def mode(self) -> str:
         """Return the mode of the command's keyspace.
 
         Raises:
-            UnknownKeyspace: there is no such keyspace.
+            UnknownKeyspace: The keyspace does not exist.
         """
         return str(self._keyspace["mode"])
 
     def newest_counts(self) -> bool:
-        """Say whether the keyspace has ``conflicts = "newest"``, where every write is one without a context.
+        """Return whether the keyspace has ``conflicts = "newest"``, in which case writes ignore their context.
 
         Raises:
-            UnknownKeyspace: there is no such keyspace.
+            UnknownKeyspace: The keyspace does not exist.
         """
         return self._keyspace.get("conflicts") == "newest"
 
@@ -268,7 +274,7 @@ class Connection:
         return self.keyspaces[self.keyspace]
 
     def clock(self, ctx: bytes | None) -> list[tuple[str, int]]:
-        """Return a context's number of events by server name."""
+        """Return the vector clock of a context as (server name, number of events) pairs."""
         if not ctx:
             return []
         from kvbus.plugins import token_clock
@@ -277,7 +283,7 @@ class Connection:
         return sorted((self._name(server), count) for server, count in events.items())
 
     def dots(self, ctx: bytes | None) -> list[tuple[str, int, int, int]]:
-        """Return a context's events as runs: (server name, epoch, first counter, last counter)."""
+        """Return a context's dots as ranges: (server name, epoch, first counter, last counter)."""
         if not ctx:
             return []
         from kvbus.plugins import token_dots
@@ -294,10 +300,10 @@ class Connection:
 def connected(
     folder: Path | None, connect: str | None, keyspace: str, routing: Routing = "direct"
 ) -> Generator[Connection]:
-    """Connect to the first address that answers; with ``direct`` routing that node coordinates all requests.
+    """Connect to the first address that responds. With ``direct`` routing, that node coordinates all requests.
 
     Raises:
-        Unreachable: nobody listens at any of them.
+        Unreachable: No node listens at any of the addresses.
     """
     from kvbus.client import Unreachable
 
@@ -315,7 +321,7 @@ def connected(
 
 @contextmanager
 def connected_to(target: Target) -> Generator[Connection]:
-    """Connect to one node, and to nobody else who may answer at its address."""
+    """Connect to one specific node, and reject any other process that responds at its address."""
     with _opened([target.address], {target.address: target.member}, DEFAULT_KEYSPACE, "direct", target.key) as link:
         yield link
 

@@ -1,4 +1,4 @@
-"""Where the ``kvbus`` command begins: signals mean what they should while the rest is still being imported."""
+"""The entry point of ``kvbus``, which sets up signal handling before the slow imports."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import signal
 
 def main() -> None:
     """Run the command line."""
-    # Nothing has begun yet, so Ctrl-C ends the process without a word.
+    # No work has started yet, so Ctrl-C can terminate the process without a traceback.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     if os.getpid() == 1:
-        # The first process of a container is ended by no signal's default.
+        # The default signal actions do not stop PID 1 in a container.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
     from kvbus.cli.main import main as run

@@ -1,4 +1,4 @@
-"""What stands around every command: streams that are closed or full, and one line for each error that nobody took."""
+"""Error handling for all commands: closed or full standard streams, and uncaught exceptions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class _ClosedInput(RawIOBase):
-    """Standard input where the caller gave none: whoever reads is told so, instead of reading an empty file."""
+    """A replacement for closed standard input. Reading raises an error instead of returning end of file."""
 
     def readable(self) -> bool:
         return True
@@ -29,9 +29,9 @@ class _ClosedInput(RawIOBase):
 
 
 def open_closed_streams() -> None:
-    """Put something in the place of standard streams that are closed, so that no file or socket gets their numbers.
+    """Open the null device for closed standard streams, so that no file or socket gets their descriptors.
 
-    What standard output cannot say in its encoding is written as an escape.
+    Also make standard output escape the characters that its encoding cannot represent.
     """
     for number, stream in enumerate((sys.stdin, sys.stdout, sys.stderr)):
         if stream is None:
@@ -52,7 +52,7 @@ def open_closed_streams() -> None:
 
 @contextmanager
 def one_line_for_each_error() -> Generator[None]:
-    """Turn what no command has taken into one line and an exit code; ``python -X dev`` shows the traceback."""
+    """Convert an uncaught exception into one line and an exit code. ``python -X dev`` shows the traceback."""
     try:
         try:
             yield

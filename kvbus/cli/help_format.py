@@ -1,4 +1,4 @@
-"""Commands whose help names what to write, not Python's types, and breaks its paragraphs at the terminal's width."""
+"""Help formatting: placeholders such as TEXT replace Python types, and paragraphs wrap to the terminal."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ _LINE_BREAK = re.compile(r"(?<!\n)\n(?!\n)")
 
 
 class PlainCommand(TyperCommand):
-    """A command."""
+    """A command whose help uses plain placeholders and reflowed paragraphs."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.help = _LINE_BREAK.sub(" ", cleandoc(self.help or ""))
 
     def get_params(self, ctx: Any) -> Any:
-        """Return its options and arguments."""
+        """Return the options and arguments with plain placeholders."""
         return _with_plain_types(super().get_params(ctx))
 
 
 class PlainGroup(TyperGroup):
-    """A command that has commands."""
+    """A command group whose help uses plain placeholders."""
 
     def get_params(self, ctx: Any) -> Any:
-        """Return its own options."""
+        """Return the group's own options with plain placeholders."""
         return _with_plain_types(super().get_params(ctx))
 
 
@@ -48,7 +48,7 @@ def _with_plain_types(params: Any) -> Any:
 
 
 def _said_of(param: object) -> dict[str, str]:
-    """Return what to say in the place of which type: an argument's name says already what to write."""
+    """Return the placeholder for each type. Arguments get none, because their names serve that purpose."""
     return dict.fromkeys(_WRITTEN, "") if isinstance(param, TyperArgument) else _WRITTEN
 
 
@@ -58,7 +58,7 @@ def _plain_type(display: Any, said: dict[str, str], ctx: Any) -> Any:
 
 
 def show_plainly(app: Typer) -> None:
-    """Have all commands under ``app`` show their help so."""
+    """Apply this help format to all commands under ``app``."""
     for command in app.registered_commands:
         command.cls = PlainCommand
     for group in app.registered_groups:

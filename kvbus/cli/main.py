@@ -92,7 +92,7 @@ def common_options(
         typer.Option(metavar="FILE", help="Your key, for a cluster that has keys (or the variable KVBUS_KEY)."),
     ] = None,
 ) -> None:
-    """Give every command the common options."""
+    """Apply the options that are common to all commands."""
     choose_key(key)
 
 

@@ -1,4 +1,4 @@
-"""What commands print: tables for people, one JSON object for programs, one clear line for each failure."""
+"""Command output: tables for people, JSON for programs, and one-line error messages."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ _PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
 
 class Output(StrEnum):
-    """The forms of ``-o``."""
+    """The output formats that ``-o`` accepts."""
 
     TABLE = "table"
     JSON = "json"
 
 
 def say(text: str) -> None:
-    """Print a line for people."""
+    """Print a line on standard output."""
     typer.echo(text)
 
 
 def complain(text: str) -> None:
-    """Print a line for people on standard error."""
+    """Print a line on standard error."""
     typer.echo(text, err=True)
 
 
@@ -57,7 +57,7 @@ def print_json(value: object) -> None:
 
 
 def shown(data: bytes) -> str | dict[str, str]:
-    """Return bytes for JSON: text where they are UTF-8, else ``{"b64": …}``."""
+    """Convert bytes for JSON output: a string if they are valid UTF-8, otherwise ``{"b64": …}``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -67,7 +67,7 @@ def shown(data: bytes) -> str | dict[str, str]:
 
 
 def readable(data: bytes) -> str:
-    """Return bytes for a table: text where they are UTF-8 and can be printed, else their beginning in hex."""
+    """Convert bytes for display: text with unprintable characters escaped, or hex if they are not UTF-8."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -76,7 +76,7 @@ def readable(data: bytes) -> str:
 
 
 def no_key_begins(prefix: bytes, keyspace: str, ways: str) -> str:
-    """Say that a scan found nothing, and what a word that was taken as the prefix may have been meant as."""
+    """Return the message for a prefix that matches no key. ``ways`` suggests what the user may have meant."""
     if b"*" in prefix:
         ways = "there are no wildcards: give the beginning alone"
     return f"no key of {keyspace} begins with '{readable(prefix)}'; {ways}"
@@ -93,9 +93,9 @@ def exit_code(error: KvbusError) -> int:
 
 @contextmanager
 def failures_shown(output: Output, unusable: int = EXIT_ERROR) -> Generator[None]:
-    """Turn a failure inside into one line (table) or one JSON object, and the exit code that belongs to it.
+    """Report an error in the block as one line or one JSON object, and exit with the matching code.
 
-    ``unusable`` is the exit code where what was asked for cannot be done.
+    ``unusable`` is the exit code for a ``ConfigError``.
     """
     try:
         yield
@@ -108,7 +108,7 @@ def failures_shown(output: Output, unusable: int = EXIT_ERROR) -> Generator[None
 
 
 def tell_error(error: KvbusError, output: Output = Output.TABLE) -> None:
-    """Print a failure."""
+    """Print an error as one line on standard error, or as JSON on standard output."""
     if output is Output.JSON:
         print_json({"error": _error_map(error)})
     else:
@@ -116,12 +116,12 @@ def tell_error(error: KvbusError, output: Output = Output.TABLE) -> None:
 
 
 def tell_os_error(error: OSError, output: Output = Output.TABLE) -> None:
-    """Print what the system refused: the path and the system's own words say it best.
+    """Print an operating system error with its path and the system's message.
 
-    Whoever reads the output may have had enough of it, as ``head`` has: there is nobody to tell that.
+    A broken pipe is not reported, because it only means that a reader such as ``head`` has exited.
     """
     if isinstance(error, BrokenPipeError) or _is_about_output(error):
-        # What is left of it would be written, and fail, once more at the end.
+        # Python would otherwise flush the remaining output at exit and fail again.
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
@@ -132,7 +132,7 @@ def tell_os_error(error: OSError, output: Output = Output.TABLE) -> None:
 
 
 def _is_about_output(error: OSError) -> bool:
-    """Say whether a write failed where nothing but the output is written."""
+    """Return whether the error was raised by code that only writes the command's output."""
     *_, (frame, _) = walk_tb(error.__traceback__)
     return error.filename is None and str(frame.f_globals["__name__"]).startswith(_PRINTERS)
 
@@ -153,12 +153,12 @@ def _line(error: KvbusError) -> str:
 
 
 def _code(error: ClientError) -> str:
-    """Return the protocol's code, also of a newer node's error that has no class here."""
+    """Return the protocol's error code, even for an error from a newer node that has no class in this version."""
     return str(error.details.get("code", error.code))
 
 
 def console() -> Console:
-    """Return the console that tables are drawn on; where no terminal says its width, it is wide."""
+    """Return the console for tables. It uses a fixed, large width if there is no terminal and no ``COLUMNS``."""
     from rich.console import Console
 
     width = None if sys.stdout.isatty() or "COLUMNS" in os.environ else _PIPED_WIDTH
@@ -166,7 +166,7 @@ def console() -> Console:
 
 
 def tell(text: str, style: str = "") -> None:
-    """Print a line for people in a colour; a terminal has it broken between words."""
+    """Print a styled line. On a terminal, the line wraps at word boundaries."""
     from rich.text import Text
 
     screen = console()
@@ -180,9 +180,10 @@ def table(
     cut: Sequence[str] = (),
     wrapped: Sequence[str] = (),
 ) -> None:
-    """Print rows under headings; what does not fit is cut with … in the columns ``cut``, or goes on below.
+    """Print a table. Long cells are truncated in the ``cut`` columns and wrap in the ``wrapped`` columns.
 
-    Where something was cut, a line on standard error says how to see it: every command that cuts has ``-o json``.
+    If a cell is truncated, a line on standard error suggests ``-o json``. Every command that truncates must therefore
+    support that option.
     """
     from rich import box
     from rich.cells import cell_len
@@ -232,7 +233,10 @@ def _longest_word(column: Sequence[str]) -> int:
 
 
 def _fitted(natural: Sequence[int], least: Sequence[int], room: int) -> list[int]:
-    """Return column widths that fill ``room``; columns share what the ``least`` ones leave, small wishes first."""
+    """Return column widths that fit in ``room``.
+
+    Each column gets its ``least`` width. The remaining space is shared, starting with the columns that need least.
+    """
     widths = list(least)
     left = max(0, room - sum(least))
     wishes = sorted((width - widths[number], number) for number, width in enumerate(natural) if width > widths[number])
@@ -245,7 +249,10 @@ def _fitted(natural: Sequence[int], least: Sequence[int], room: int) -> list[int
 
 @contextmanager
 def waiting(doing: str, what: str = "nodes") -> Generator[Callable[[int, int], None]]:
-    """Show on a terminal's standard error what takes longer than a second; yields ``progress(done, of)``."""
+    """Yield a ``progress(done, total)`` callback that draws on standard error.
+
+    Progress appears only on a terminal, and only after the first second.
+    """
     begun = monotonic()
     is_drawn = False
 

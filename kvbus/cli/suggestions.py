@@ -1,4 +1,4 @@
-"""What somebody means who types a command of Redis, etcd or a shell."""
+"""Suggestions for users who type a Redis, etcd or shell command instead of a kvbus command."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _MEANT = {
 
 
 class SuggestingGroup(PlainGroup):
-    """The commands; an unknown one is answered with the one that does what it does elsewhere."""
+    """A command group that responds to an unknown command by suggesting its kvbus equivalent."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command that ``args`` begin with, or fail with a proposal."""
+        """Find the command that ``args`` begins with, or fail with a suggestion."""
         typed = args[0].lower()
         meant = typed if typed in self.commands else _MEANT.get(typed, "")
         if args[0] not in self.commands and (meant == "--help" or meant.partition(" ")[0] in self.commands):

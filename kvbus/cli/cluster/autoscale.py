@@ -1,4 +1,4 @@
-"""``kvbus autoscale``: add nodes while a cluster has much to do, and have them leave when it has not."""
+"""``kvbus autoscale``: add nodes when load is high and decommission them when it is low."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ def autoscale(
     config: Annotated[Path | None, typer.Option("--config", help="A TOML file with settings named as these.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what would be done.")] = False,
 ) -> None:
-    """Let a cluster grow and shrink with its traffic; runs until it is ended, and can be started again anywhere."""
+    """Add nodes when load is high and remove nodes when it is low.
+
+    The autoscaler runs until you stop it. You can restart it on any machine.
+    """
     from kvbus.autoscale.controller import Controller
     from kvbus.autoscale.metrics import AutoscaleMetrics
     from kvbus.autoscale.settings import autoscale_settings
@@ -87,13 +90,16 @@ def autoscale(
 
 
 def _place(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
-    """Return where the cluster is: its folder, or else its addresses."""
+    """Return the cluster's directory or its addresses. The other element of the pair is None."""
     folder, connect = told_place(Path(settings.dir) if settings.dir else None, settings.connect)
     return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
 
 
 def cluster_watch(place: Path | None, connect: str | None) -> Watch:
-    """Return what asks the nodes of a folder, and nobody else who has got their ports, or those at addresses."""
+    """Return a poller for a local cluster or for the nodes at the given addresses.
+
+    For a local cluster, the poller verifies each node's identity, because another process may have taken its port.
+    """
     from kvbus.autoscale.view import Watch
 
     where = partial(addresses, place, connect)
@@ -121,7 +127,7 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
 
 
 def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_dry: bool) -> None:
-    """Look again and again; a decision for no step is told when its cause is another one than before."""
+    """Run the controller forever. A decision to change nothing is logged only when its cause changes."""
     told: tuple[int, str] | None = None
     words = {1: "would add a node", 0: "no change", -1: "would remove a node"}
     while True:
@@ -134,11 +140,11 @@ def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_
 
 
 def write_line(text: str) -> None:
-    """Print a line of the controller's log; one that cannot be written does not end the controller."""
+    """Print a line of the controller's log. Write errors other than a broken pipe are ignored."""
     try:
         say(f"{strftime('%H:%M:%S')} {text}")
     except BrokenPipeError:
         raise
     except OSError:
-        # The disk is full, say: then another node is needed all the more.
+        # The disk may be full, and that is when the cluster most needs the autoscaler to add a node.
         return

@@ -1,4 +1,4 @@
-"""``kvbus keygen``: keys for a cluster and its clients, and new ones in their place."""
+"""``kvbus keygen``: create and rotate the credentials of a cluster and its clients."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def keygen(
     replace: ReplaceOption = False,
     drop_old: DropOption = False,
 ) -> None:
-    """Make the keys of a cluster, or of one more client, or new ones in their place."""
+    """Create or rotate the credentials of a secured cluster or of one of its clients."""
     with failures_shown(Output.TABLE):
         if role is not None and role not in ROLES:
             raise typer.BadParameter(f"there is no role {role!r}; choose one of {', '.join(ROLES)}")

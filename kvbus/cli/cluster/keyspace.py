@@ -1,4 +1,4 @@
-"""``kvbus keyspace``: add keyspaces to a running cluster, and change what they promise."""
+"""``kvbus keyspace``: add keyspaces to a running cluster and change their consistency settings."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def add(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Add a keyspace; all nodes serve it at once, and whoever joins later."""
+    """Add a keyspace.
+
+    All nodes serve the keyspace immediately. Nodes that join later also serve it.
+    """
     given = {"mode": mode, "r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
     _order(name, given, folder, connect, output, is_new=True)
 
@@ -57,7 +60,10 @@ def change(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Change what a keyspace promises; settings that are not given stay."""
+    """Change a keyspace's consistency settings.
+
+    Settings that you omit keep their current values.
+    """
     given = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
     _order(name, given, folder, connect, output, is_new=False)
 

@@ -64,8 +64,8 @@ def up(
 ) -> None:
     """Start a cluster and wait until it is ready.
 
-    A folder that holds a stopped cluster starts that one again, with its data and, where no option says otherwise,
-    its settings.
+    If the directory contains a stopped cluster, this command restarts it. The cluster keeps its data, and it keeps
+    every setting that you do not override with an option.
     """
     from kvbus.local.config_files import settled
 
@@ -94,20 +94,20 @@ def up(
 def _as_before_on_failure(
     place: ClusterFolder, before: Sequence[LocalNode], kept: Mapping[Path, bytes]
 ) -> Generator[None]:
-    """Take back ports and settings that no node starts with: they are not to be the cluster's from now on."""
+    """Restore the previous ports and settings if the nodes fail to start with the new ones."""
     from kvbus.local.launch import StartError
 
     try:
         yield
     except BaseException as error:
         if before:
-            # On a full disk it goes on naming processes that have ended.
+            # If the disk is full, the file keeps the PIDs of processes that have exited.
             with suppress(OSError):
                 place.write([replace(node, pid=None) for node in before])
         else:
             place.path.unlink(missing_ok=True)
         for path, content in kept.items():
-            # A full disk may have no room for what is written over.
+            # Unchanged files are not rewritten, because the write could fail on a full disk.
             if path.read_bytes() != content:
                 path.write_bytes(content)
         if isinstance(error, StartError) and before:
@@ -117,7 +117,10 @@ def _as_before_on_failure(
 
 
 def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
-    """Start stopped nodes, noting each process as soon as there is one, and wait until all are ready, or none runs."""
+    """Start stopped nodes and wait until all are ready. On failure, kill all of them.
+
+    Each PID is recorded as soon as its process exists.
+    """
     from kvbus.local.launch import Started, start, wait_until_ready
 
     launched: list[Started] = []
@@ -146,7 +149,7 @@ def _prepared(
     secure: bool,
     sites: Sites | None,
 ) -> list[LocalNode]:
-    """Return the stopped nodes to start, their ports free, their folders and configuration files in place."""
+    """Return the nodes to start, after checking their ports and writing their configuration files."""
     from kvbus.local.config_files import write_configs
 
     before = place.nodes() if place.exists() else []
@@ -195,7 +198,7 @@ def _sites(place: ClusterFolder, dcs: str, nodes: int | None) -> Sites:
 
 
 def _members(nodes: list[LocalNode], document: Document | None) -> list[LocalNode]:
-    """Pass over nodes that have left the cluster since they were started, and say so."""
+    """Return the nodes that are still members, and print a notice for each node that has left."""
     gone = departed(nodes, document)
     for node in gone:
         complain(f"{node.name} has left the cluster and is not started; its folder can be deleted: {node.folder}")
@@ -218,7 +221,7 @@ def _base_port(first: LocalNode) -> int:
 
 @app.command()
 def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Stop all nodes cleanly; their data stay."""
+    """Stop all nodes gracefully and keep their data."""
     with failures_shown(output):
         place = ClusterFolder(folder)
         running = [node for node in place.nodes() if node.is_running()]
@@ -239,7 +242,7 @@ def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 
 @app.command()
 def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Show the nodes' processes."""
+    """Show the state of each node's process."""
     with failures_shown(output):
         _print_nodes(ClusterFolder(folder).nodes(), output)
 
@@ -265,7 +268,7 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
             others = [each for each in nodes if each.name not in absent and each.is_running() and not each.is_paused()]
             faults = _faults_at(folder, others)
             with waiting("starting") as progress:
-                # Links that are cut on purpose will not come up, however long one waits.
+                # A link with an injected fault may never come up, so the wait would not finish.
                 wait_until_ready([started], [] if faults else others, progress)
         except BaseException:
             started.process.kill()
@@ -280,7 +283,7 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
 
 @app.command()
 def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Stop one node cleanly (SIGTERM)."""
+    """Stop one node gracefully (SIGTERM)."""
     with failures_shown(output):
         place = ClusterFolder(folder)
         node = place.node(name)
@@ -293,7 +296,7 @@ def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output
 
 @app.command()
 def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """End one node at once, as a crash would (SIGKILL)."""
+    """Kill one node to simulate a crash (SIGKILL)."""
     with failures_shown(output):
         place = ClusterFolder(folder)
         node = place.node(name)
@@ -315,7 +318,7 @@ def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
 
 
 def after(place: ClusterFolder, name: str, told: str, output: Output) -> None:
-    """Print the outcome of a command on one node: ``told`` for people, the node's entry for programs."""
+    """Print the result of a command on one node, either as the message ``told`` or as the node's JSON entry."""
     if output is Output.JSON:
         _print_nodes([place.node(name)], output)
     else:

@@ -1,6 +1,6 @@
-"""``kvbus cluster add``, ``kvbus leave`` and ``kvbus weight``: change who is in the cluster, and who holds how much.
+"""``kvbus cluster add``, ``kvbus leave`` and ``kvbus weight``: change the members and their weights.
 
-The cluster decides the change at once; the data move in the background, whether anybody waits for that or not.
+The cluster commits the change immediately. Rebalancing runs in the background, even if no command waits for it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ def add(
     timeout: TimeoutOption = 600.0,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Add a node to a running cluster on this machine; it takes over its share of the data."""
+    """Add a node to a running local cluster.
+
+    The cluster rebalances so that the new node holds its share of the data.
+    """
     from kvbus.local.add_node import start_another
 
     with failures_shown(output):
@@ -72,13 +75,16 @@ def leave(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Have the other nodes take over all that a node holds; then it is no member any more."""
+    """Decommission a node: move its data to the other nodes and remove it from the cluster.
+
+    Interrupting the command does not cancel the rebalancing.
+    """
     name = name.replace(" ", "")
     fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
     with failures_shown(output):
         if not lost and (force or "," in name):
             raise ConfigError("--force and several names are for nodes that will not come back; add --lost")
-        # Whoever broke off the wait may ask again when all has moved.
+        # A user who interrupted the wait may repeat the command after rebalancing has finished.
         if _has_left(folder, connect, name):
             if preview:
                 raise ConfigError(f"{name} has left already")
@@ -115,7 +121,7 @@ def weight(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Have a node hold a larger or smaller share of the data."""
+    """Set a node's weight, which determines its share of the data."""
     with failures_shown(output):
         if not _order(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
             return
@@ -139,7 +145,7 @@ def _away(folder: Path | None, connect: str | None) -> list[str]:
 
 @contextmanager
 def _going_on(what: str) -> Generator[None]:
-    """Say to whoever breaks off the wait that this is all that ends."""
+    """On Ctrl-C, report that rebalancing continues and exit."""
     try:
         yield
     except KeyboardInterrupt:
@@ -155,7 +161,7 @@ def _order(
     preview: bool,
     output: Output,
 ) -> bool:
-    """Order a change of the members, or say what it would move; say whether it was ordered."""
+    """Request a membership change, or only print its preview. Return whether the change was requested."""
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
         fields = {**fields, "preview": preview}
         reply = link.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
@@ -177,7 +183,7 @@ def _print_preview(link: Connection, reply: Mapping[str, object], output: Output
 
 
 def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
-    """Wait until no data are on their way, and ``leaving`` is no member any more; say whether that is so."""
+    """Wait until rebalancing has finished and ``leaving`` is no longer a member. Return False on timeout."""
     give_up = monotonic() + timeout
     most, leaving_at = 0, inf
     with waiting("moving", "replicas") as progress:
@@ -188,7 +194,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
                     members: dict[str | None, bool] = {node.name: node.is_leaving for node in link.members}
                     epoch = cast("int", link.topology["epoch"])
             except ClientError as error:
-                # Whom it asked may be the one that leaves.
+                # The contacted node may be the one that is being decommissioned.
                 if monotonic() > give_up:
                     complain(str(error))
                     return False
@@ -209,7 +215,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
 
 
 def _removed_here(folder: Path | None, connect: str | None, name: str) -> LocalNode | None:
-    """Stop a node of a cluster on this machine that has left, and take it off the list; None where it is none."""
+    """Stop a decommissioned local node and remove it from the node list. Return None if it is not local."""
     from kvbus.local.add_node import stop_for_good
 
     folder, connect = told_place(folder, connect)

@@ -1,4 +1,4 @@
-"""``kvbus node`` and ``kvbus check-config``: one node from its configuration file."""
+"""``kvbus node`` and ``kvbus check-config``: run a node or validate its configuration file."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML fi
 
 
 def node(config: ConfigOption) -> None:
-    """Run one node in the foreground; SIGTERM lets it finish what it has begun and end."""
-    # Until it serves there is nothing to finish. The first process of a container is not ended by a signal's default.
+    """Run one node in the foreground.
+
+    On SIGTERM, the node finishes the requests in flight and exits.
+    """
+    # The node has no work to finish until it serves requests. Explicit handlers are needed because the default signal
+    # actions do not stop PID 1 in a container.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, frame: os._exit(0))
     from kvbus.config.loader import load_config
@@ -35,7 +39,7 @@ def node(config: ConfigOption) -> None:
 
 
 def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> None:
-    """Check a configuration and print it with the defaults filled in."""
+    """Validate a configuration file and print it with the defaults filled in."""
     from kvbus.config.loader import load_config
     from kvbus.config.warnings import config_warnings
     from kvbus.local.toml_writer import toml_text

@@ -1,4 +1,7 @@
-"""Draw a reply's ``explain`` map: one get's way, along the textbook's headings. Source: PROTOCOL.md, "Explain"."""
+"""Rendering of a reply's ``explain`` map, which traces the read path of one get.
+
+Source: PROTOCOL.md, "Explain".
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,13 @@ _UNTOLD = "the node's engine does not tell"
 
 
 def draw(explain: Mapping[str, object]) -> None:
-    """Print the steps of the request in their order."""
+    """Print the steps of the request in order."""
     for line in explain_lines(explain):
         say(line)
 
 
 def explain_lines(explain: Mapping[str, object]) -> list[str]:
-    """Return the steps as lines, headed by their number and name."""
+    """Return the output lines. Each step begins with its number and name."""
     replicas = cast("Sequence[Mapping[str, object]]", explain["replicas"])
     answered = [replica for replica in replicas if replica["state"] == "answered"]
     position = cast("float", explain["ring_position"])
@@ -75,7 +78,7 @@ def _found(replica: Mapping[str, object]) -> str:
 def _lines(
     replicas: Sequence[Mapping[str, object]], draw_one: Callable[[Mapping[str, object]], list[str]]
 ) -> list[str]:
-    """Name each replica in front of its first line."""
+    """Return the lines for each replica, with the replica's name before its first line."""
     found: list[str] = []
     for replica in replicas:
         name = str(replica["node"])

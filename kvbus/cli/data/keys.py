@@ -1,4 +1,4 @@
-"""``kvbus put``, ``get``, ``delete`` and ``cas``: one key at a time."""
+"""The single-key commands: ``kvbus put``, ``get``, ``delete``, ``cas``, ``incr`` and ``touch``."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from kvbus.client.api.options import WriteOptions
 
 _TOGETHER = 1000
-"""Keys that are deleted at a time."""
+"""The number of keys per batch in ``delete --prefix``."""
 
 ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="Text, or - for standard input.")]
 
@@ -72,7 +72,10 @@ def put(
     debug: DebugOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Store a value in place of the one that is there; with --ctx it replaces only what you read."""
+    """Set the value of a key.
+
+    With --ctx, the write replaces only the versions that you read. Concurrent writes remain as siblings.
+    """
     context = _context(ctx)
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
     with failures_shown(output), connected(folder, connect, ks) as link:
@@ -97,7 +100,10 @@ def delete(
     prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY.")] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Delete a key; with --ctx only what you read."""
+    """Delete a key.
+
+    With --ctx, only the versions that you read are deleted.
+    """
     context = _context(ctx)
     if prefix:
         if ctx is not None or receipt or debug:
@@ -143,7 +149,10 @@ def get(
     raw: Annotated[bool, typer.Option("--raw", help="Write the value alone, as it is stored.")] = False,
     output: ValueOutputOption = None,
 ) -> None:
-    """Read a key; several values are siblings, which concurrent writes left."""
+    """Get the value of a key.
+
+    After concurrent writes, a key can have several values, which are called siblings.
+    """
     shows_more = receipt or explain or debug
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("writes the value alone: leave out what shows more", param_hint="--raw")
@@ -183,7 +192,10 @@ def cas(
     receipt: ReceiptOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Store a value only if the key is still at revision --rev, which put and get show (in CP keyspaces)."""
+    """Compare and swap: set a key only if it is still at revision --rev.
+
+    This command requires a CP keyspace. The put and get commands show a key's revision.
+    """
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
     with failures_shown(output), connected(folder, connect, ks) as link:
         if link.mode() == "ap":
@@ -208,7 +220,10 @@ def incr(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Add to the number at a key and print the new one (in CP keyspaces)."""
+    """Increment the number stored at a key and print the result.
+
+    This command requires a CP keyspace.
+    """
     with failures_shown(output), connected(folder, connect, ks) as link:
         number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
     if output is Output.JSON:
@@ -226,7 +241,10 @@ def touch(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Have a value live for MS milliseconds from now on; get shows what is left of them."""
+    """Set a key's TTL in milliseconds.
+
+    The get command shows the remaining TTL.
+    """
     with failures_shown(output), connected(folder, connect, ks) as link:
         is_there = link.client.touch(_bytes(key), ttl_ms, deadline_ms=deadline_ms)
         if output is Output.JSON:
@@ -240,7 +258,7 @@ def touch(
 
 
 def _bytes(text: str) -> bytes:
-    # An argument that is not UTF-8 arrives with its bytes as surrogates.
+    # Python represents the bytes of an argument that is not valid UTF-8 as surrogates.
     return text.encode(errors="surrogateescape")
 
 
@@ -296,7 +314,7 @@ def _print_write(link: Connection, done: str, key: str, reply: PutReply, debug: 
 
 
 def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str | None, ks: str) -> str:
-    """Return the command, ready for a shell, that replaces all that ``reply`` read."""
+    """Return the shell command that replaces all siblings in ``reply``."""
     words = ["kvbus", "put"]
     for option, given in (("--dir", folder), ("--connect", connect), ("--ks", ks if ks != DEFAULT_KEYSPACE else None)):
         words += [option, str(given)] if given is not None else []
@@ -306,7 +324,7 @@ def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str 
 
 
 def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str) -> None:
-    """Write the value's bytes and nothing else; all that there is to say goes to standard error."""
+    """Write only the value's bytes to standard output. All messages go to standard error."""
     if len(reply.values) > 1:
         siblings = f"{len(reply.values)} siblings, which -o json shows"
         complain(f"kvbus: {readable(_bytes(key))} has {siblings}; write one that replaces them: {resolving_put}")
@@ -347,7 +365,7 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
 
 
 def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
-    """Print what the reply is worth, and with ``--debug`` the version behind it."""
+    """Print the degraded warning and the receipt, if any. With ``--debug``, also print the context and dots."""
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
         complain(f"degraded: {replicas} {did}, fewer owners of the key than the keyspace aims at")
@@ -373,5 +391,5 @@ def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did:
 
 
 def clock_text(clock: Sequence[tuple[str, int]]) -> str:
-    """Write a clock as people read it: ``D([n1, 2], [n2, 1])``."""
+    """Format a vector clock, for example ``D([n1, 2], [n2, 1])``."""
     return f"D({', '.join(f'[{name}, {count}]' for name, count in clock)})"

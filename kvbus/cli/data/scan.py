@@ -1,4 +1,4 @@
-"""``kvbus scan``: the keys of a keyspace."""
+"""``kvbus scan``: list the keys of a keyspace."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def scan(
     stale: StaleOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """List keys, partition by partition, each in key order."""
+    """List the keys of a keyspace.
+
+    Keys are listed one partition at a time and are sorted only within each partition.
+    """
     keys: list[bytes] = []
     found: list[list[bytes]] = []
     with failures_shown(output), connected(folder, connect, ks) as link:

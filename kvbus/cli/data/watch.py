@@ -1,4 +1,4 @@
-"""``kvbus watch``: what keys hold, and a line for each change."""
+"""``kvbus watch``: print the current values of keys and then one line per change."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def watch(
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show what keys hold, and each change as it comes, until Ctrl-C."""
+    """Print the current values of keys, then print each change until you press Ctrl-C."""
     with failures_shown(output), connected(folder, connect, ks, "topology") as link:
         for change in link.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
             if change.key is not None:

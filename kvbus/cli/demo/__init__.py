@@ -1,1 +1,1 @@
-"""``kvbus demo``: three real nodes on this machine, real data, and what happens when one of them dies."""
+"""``kvbus demo``: a guided tour that runs real nodes on this machine, loads data and injects failures."""

@@ -1,4 +1,4 @@
-"""Who answered: what the demo's clients were told in each situation, by the keyspace's mode."""
+"""The demo's availability table: the replies that clients received in each situation, by keyspace mode."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ Ask: TypeAlias = Callable[[], PutReply | GetReply]
 
 
 class Answered:
-    """The closing table: a cell is filled by what was told there, and stays empty where nobody asked."""
+    """A record of the replies for each mode and situation. A cell stays empty if no request was made."""
 
     def __init__(self) -> None:
         self._told: dict[tuple[str, str], list[str]] = {}
 
     def ask(self, mode: str, situation: str, ask: Ask) -> str:
-        """Ask, note the answer for the table, and return it as text."""
+        """Run a request, record its outcome and return the outcome as text."""
         text = told(ask)
         self._told.setdefault((mode, situation), []).append(text)
         return text
 
     def summary(self, mode: str, situation: str) -> str:
-        """Return in a word or two what was told there."""
+        """Summarise the recorded outcomes for one mode and situation in a word or two."""
         found = self._told.get((mode, situation), [])
         refused = sum(text.startswith("refused") for text in found)
         if refused:
@@ -42,7 +42,6 @@ class Answered:
         return "answers, degraded" if any("degraded" in text for text in found) else "answers"
 
     def show(self, console: Console) -> None:
-        """Print the table."""
         table = Table("mode", *_SITUATIONS, title="Who answered", title_justify="left")
         for mode in KEYSPACES:
             table.add_row(mode, *(self.summary(mode, situation) for situation in _SITUATIONS))
@@ -51,7 +50,7 @@ class Answered:
 
 
 def told(ask: Ask) -> str:
-    """Ask, and put the answer into words; all that may be refused is a quorum that is not there, definitely."""
+    """Run a request and describe its outcome. The only permitted error is a definite ``no_quorum``."""
     try:
         reply = ask()
     except ClientError as error:

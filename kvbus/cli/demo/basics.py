@@ -1,4 +1,4 @@
-"""The demo's first four acts, each of which checks what it shows and returns what it measured."""
+"""The first four steps of the demo. Each step checks its claims and returns its measurements."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _WHILE_DEAD = 2000
 
 
 def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]:
-    """Act one: write the character database through n1, read all of it back through n2, byte for byte."""
+    """Run step 1: write the Unicode database through n1, and verify every byte by reading through n2."""
     data = list(records())
     console.print(f"\n[bold]1  Load[/]  {len(data):,} named characters of Unicode, one JSON record each; e.g.")
     key, value = data[33]
@@ -55,7 +55,7 @@ def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]
 
 
 def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
-    """Act two: concurrent updates through two nodes become siblings, and one write reconciles them (D1 … D5)."""
+    """Run step 2: create siblings with concurrent updates on two nodes, and resolve them with one write."""
     console.print("[bold]2  Concurrent updates[/]  the clock counts the events each node coordinated\n")
     table = Table("", "through", "has seen", "clock", "finds", box=None, padding=(0, 2))
     key = b"cart"
@@ -86,7 +86,7 @@ def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
 
 
 def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
-    """Act three: n3 is killed; reads and writes go on; a demand for all three replicas is refused."""
+    """Run step 3: kill n3, and show that reads and writes continue but a strict quorum of three is rejected."""
     console.print("[bold]3  Kill n3[/]  SIGKILL, no goodbye")
     stage.nodes["n3"].kill()
     elected = _ask_with_a_server_down(stage, answered)
@@ -111,7 +111,7 @@ def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list
 
 
 def return_of_the_node(stage: TemporaryCluster, console: Console) -> list[Measured]:
-    """Act four: n3 starts again from its log and serves what it had, and all that the others have."""
+    """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
     console.print("[bold]4  Restart n3[/]  from its own log")
     begun = perf_counter()
     stage.start("n3")
@@ -139,7 +139,7 @@ def return_of_the_node(stage: TemporaryCluster, console: Console) -> list[Measur
 
 
 def _ask_with_a_server_down(stage: TemporaryCluster, answered: Answered) -> float:
-    """Put and get in both modes; return how long it took until all partitions of the CP keyspace answered."""
+    """Put and get in both modes. Return the seconds until all partitions of the CP keyspace responded."""
     begun = perf_counter()
     with stage.cluster_client(keyspace=KEYSPACES["CP"]) as client:
         found = client.get_many([b"%d" % number for number in range(500)], raise_on_error=True)

@@ -1,4 +1,4 @@
-"""``kvbus demo``: the story in under a minute."""
+"""The ``kvbus demo`` command, which runs the tour in under a minute."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ def demo(
         Literal["all", "scale"], typer.Argument(help="scale: a cluster that grows and shrinks with its traffic.")
     ] = "all",
 ) -> None:
-    """Show a cluster: load, concurrent updates, a node's death and return, a cut, a key whose owners are all dead."""
+    """Run a guided tour on a temporary local cluster.
+
+    The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, and finally
+    kills all owners of a key.
+    """
     from rich.console import Console
 
     console = Console()

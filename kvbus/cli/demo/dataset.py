@@ -1,4 +1,4 @@
-"""The demo's data: the Unicode character database that Python carries, one JSON record a named character."""
+"""The demo's data set: Python's Unicode character database, with one JSON record per named character."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import unicodedata
 from collections.abc import Iterator
 
 _LAST_CODE_POINT = 0x10FFFF
-# These two blocks are named by rule, not by hand: a hundred thousand records that differ in a number.
+# These two blocks have generated names. They would add about 100,000 nearly identical records.
 _BY_RULE = ("CJK UNIFIED IDEOGRAPH-", "HANGUL SYLLABLE ")
 
 
 def records() -> Iterator[tuple[bytes, bytes]]:
-    """Yield ``(key, value)`` of every character with a name of its own: ``U+0041`` and a small JSON record."""
+    """Yield a key such as ``U+0041`` and a small JSON record for each individually named character."""
     for point in range(_LAST_CODE_POINT + 1):
         character = chr(point)
         name = unicodedata.name(character, "")

@@ -1,4 +1,4 @@
-"""The demo's fifth act: the same cut for an AP and a CP keyspace; after the heal all copies become equal."""
+"""Step 5 of the demo: AP and CP keyspaces during a network partition, and convergence after it heals."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _LOOK_SECONDS = 0.02
 
 
 def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
-    """Act five: cut n1 off, ask on both sides in both modes, heal; AP has both writes then, CP the majority's."""
+    """Isolate n1, send requests to both sides in both modes, and heal the network partition.
+
+    Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
+    """
     console.print(f"[bold]5  Cut the network[/]  {_SIDES}\n")
     begun = perf_counter()
     stage.cut(parted_ways(_SIDES, list(stage.nodes)))
@@ -66,7 +69,7 @@ def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[M
 def _ask_both_sides(
     console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: Answered
 ) -> None:
-    """Ask the same of both modes on both sides, and show the answers side by side."""
+    """Send the same requests in both modes to both sides, and show the replies side by side."""
     table = Table("side", "asks", "AP is told", "in", "CP is told", "in", box=None, padding=(0, 2, 0, 0))
     for side, situation, clients, value in (
         ("n1", "cut-off minority", lone, b"wine"),
@@ -100,7 +103,7 @@ def _spent(begun: float) -> str:
 
 
 def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
-    """Wait until n1 and the others see their links ``up``, or ``down``."""
+    """Wait until the links between n1 and the other nodes are in ``state`` in both directions."""
     end = monotonic() + _PATIENCE_SECONDS
     while not all(_sees(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))):
         if monotonic() > end:

@@ -1,4 +1,4 @@
-"""What an act of the demo gives back, and how it sees that what it tells is so."""
+"""The measurements that demo steps return, and the check that verifies their claims."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from kvbus.errors import KvbusError
 
 
 class DemoFailed(KvbusError):
-    """The cluster did not do what the demo promises."""
+    """The cluster did not behave as the demo claims."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """One row of the closing table."""
+    """One row of the final table of measurements."""
 
     what: str
     figure: str
 
 
 def check(condition: bool, claim: str) -> None:
-    """See that a claim of the story holds.
+    """Verify a claim that the demo makes.
 
     Raises:
-        DemoFailed: it does not.
+        DemoFailed: The condition is false.
     """
     if not condition:
         raise DemoFailed(f"not so: {claim}")

@@ -1,4 +1,4 @@
-"""``kvbus demo scale``: the cluster grows while its clients have much to ask, and shrinks when they have not."""
+"""``kvbus demo scale``: the cluster grows under high load and shrinks when the load drops."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from kvbus.local.temporary import TemporaryCluster
 _LEAST, _MOST = 3, 5
 _CALM_RATE = 50.0
 _FULL_RATE = 1e6
-"""More than the clients can do: each waits for its answers."""
+"""A rate that the clients cannot reach, because each client waits for its replies."""
 _MEASURED_SECONDS = 4.0
-# These clients ask all the time, and so hear at once that a node has left.
+# A short delay is enough, because these clients send requests constantly and learn at once that a node has left.
 _LINGER_SECONDS = 5.0
 _PATIENCE_SECONDS = 240.0
 
 
 class _Stage(LocalProvider):
-    """Starts nodes that end with the demo."""
+    """An autoscaling provider whose nodes are stopped when the demo exits."""
 
     def __init__(self, stage: TemporaryCluster) -> None:
         place = ClusterFolder(stage.folder)
@@ -41,7 +41,7 @@ class _Stage(LocalProvider):
 
 
 def act(console: Console) -> list[Measured]:
-    """Let traffic rise and fall; every answer is checked, and at the end every key."""
+    """Raise and lower the load. Verify every reply, and verify every key at the end."""
     with TemporaryCluster(_LEAST) as stage:
         addresses = [node.client for node in stage.nodes.values()]
         with Traffic(addresses) as traffic:
@@ -75,7 +75,7 @@ def act(console: Console) -> list[Measured]:
 
 
 def _measured(watch: Watch, traffic: Traffic) -> float:
-    """Return how busy the nodes are under full traffic."""
+    """Return the nodes' utilisation under full load."""
     traffic.rate = _FULL_RATE
     sleep(1)
     watch.look()
@@ -84,7 +84,7 @@ def _measured(watch: Watch, traffic: Traffic) -> float:
 
 
 def _run_until(nodes: int, steps: Controller, traffic: Traffic) -> None:
-    """Let the controller work until the cluster has so many nodes and nothing is under way."""
+    """Run the controller until the cluster has ``nodes`` nodes, all are up, and no change is in progress."""
     end = monotonic() + _PATIENCE_SECONDS
     while True:
         decision = steps.turn()

@@ -1,4 +1,4 @@
-"""The demo's last act: all owners of a key are killed, the other nodes stand in for them and hand over afterwards."""
+"""Step 6 of the demo: sloppy quorum and hinted handoff when all owners of a key are down."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LOOK_SECONDS = 0.05
 
 
 def act(console: Console) -> list[Measured]:
-    """Act six, on five nodes: write and read without any owner of the key, then see the copies go home."""
+    """Write and read a key on five nodes while all its owners are down, then wait for hinted handoff."""
     console.print("[bold]6  Kill all owners of a key[/]  five nodes, three copies")
     with TemporaryCluster(5) as stage:
         with stage.client("n1") as client:

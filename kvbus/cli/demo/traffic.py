@@ -1,4 +1,4 @@
-"""Traffic at a chosen rate, whose answers are all checked: reads must find what was written last."""
+"""A load generator with an adjustable rate. It verifies that every read returns the latest write."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from kvbus.client import Client, GetReply
 _CLIENTS = 4
 _BATCH = 5
 _KEYS = 4000
-"""How many keys each client writes, over and over."""
+"""The number of keys that each client overwrites in a cycle."""
 
 
 class Traffic:
-    """Some clients, each with keys of its own, while the ``with`` block lasts; ``rate`` is in operations a second."""
+    """Client threads that run for the duration of the ``with`` block.
+
+    Each client uses its own keys. ``rate`` is the total number of operations per second.
+    """
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self.rate = 0.0
@@ -38,7 +41,7 @@ class Traffic:
             thread.join()
 
     def verify(self, client: Client) -> int:
-        """Read every key that was ever written, and return how many there are; only where no traffic is left."""
+        """Verify every key that was written and return the number of keys. The load must have stopped."""
         written = {key: value for each in self._written for key, value in each.items()}
         keys = list(written)
         for first in range(0, len(keys), 1000):

@@ -1,4 +1,4 @@
-"""``kvbus check``: is the cluster whole? For scripts and monitoring."""
+"""``kvbus check``: a cluster health check for scripts and monitoring."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ def check(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Say what is wrong, one line each, and end with 1; or say ok.
+    """Check the health of the cluster.
 
-    Wrong is a member that is down or suspect, a link that is cut, a keyspace that refuses keys, copies that are
-    missing.
+    The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
+    It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
+    replicas.
     """
     with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)

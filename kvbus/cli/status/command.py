@@ -1,4 +1,4 @@
-"""``kvbus status``: the nodes as most of them see the cluster, and what each says of itself."""
+"""``kvbus status``: the majority view of the cluster, combined with each node's own statistics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 _ALIKE = ("dc", "rack", "weight", "epoch")
-"""Columns that are left out while all nodes have the same there."""
+"""Columns that are hidden when all nodes have the same value."""
 _PROMISES = ("a read sees", "if fewer answer")
 _AWAITED = "ap_collection_waits_for_"
 _COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer": "bold red"}
@@ -36,10 +36,10 @@ def status(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show the nodes, their state and how many records each holds, and what the keyspaces promise.
+    """Show each node's state and record count, and each keyspace's consistency guarantees.
 
-    Records of deleted keys count until all nodes forget them, overwritten and moved ones until a compaction;
-    kvbus scan lists keys.
+    The record count is not the number of keys. It includes tombstones until they are garbage-collected, and overwritten
+    or moved records until a compaction. Use kvbus scan to list keys.
     """
     with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
@@ -95,13 +95,13 @@ def _is_telling(heading: str, cells: Set[str]) -> bool:
 
 
 def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
-    """Give what is wrong, with its colour."""
+    """Yield each problem with its colour."""
     for each in findings(found):
         yield each.message, "bold red" if each.about in ("member", "keyspace") else "yellow"
 
 
 def _notes(found: Survey) -> Iterator[tuple[str, str]]:
-    """Give what is under way, and what was done on purpose."""
+    """Yield notes with their colours, for example about rebalancing, clock skew and injected faults."""
     progress = Progress.of(found.topology)
     stats = [account.stats for account in found.accounts.values()]
     if said := progress.text([node.name for node in found.members if node.is_leaving], stats):

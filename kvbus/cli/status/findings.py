@@ -1,4 +1,4 @@
-"""What is wrong with a cluster: members that are away, keys that are refused, copies that are missing."""
+"""Detection of cluster problems: unavailable members, lost links, rejected requests and missing replicas."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ _SAID_OF_NODES = {
     "filled it, or all members are up",
     "ap_fallback_partitions": "still holds copies of partitions that have moved, or whose owners were away",
 }
-"""By a stat of a node, what is to be said of it where that is not 0."""
+"""The message to report for each node statistic that is not zero."""
 
 
 class Finding(NamedTuple):
-    """Something that is wrong: ``about`` a ``member``, a ``link``, a ``keyspace`` or ``copies``, and whose that is."""
+    """One problem in the cluster.
+
+    ``about`` is ``member``, ``link``, ``keyspace`` or ``copies``. ``name`` is the affected node or keyspace.
+    """
 
     about: str
     name: str
@@ -32,12 +35,12 @@ class Finding(NamedTuple):
 
 
 def findings(found: Survey) -> list[Finding]:
-    """Return all that is wrong, the worst first."""
+    """Return all problems, with the most serious first."""
     return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_copies(found)]
 
 
 def names(all_names: Sequence[str]) -> str:
-    """Return names as one says them: ``n1, n2 and n3``; of many only the first ones."""
+    """Format names as ``n1, n2 and n3``. A long list is abbreviated."""
     shown = list(all_names[:_MOST_NAMES])
     if len(all_names) > _MOST_NAMES:
         shown.append(f"{len(all_names) - _MOST_NAMES} more")
@@ -45,7 +48,7 @@ def names(all_names: Sequence[str]) -> str:
 
 
 def absence(node: NodeView, answers: bool) -> str:
-    """Say how a member is away; empty where it is not."""
+    """Describe how a member is unavailable, or return "" if it is available."""
     if node.status == "up":
         return "" if answers else f"{node.name} does not answer"
     how = "answers here, but" if answers else "does not answer, and"
@@ -60,7 +63,7 @@ def _absences(found: Survey) -> Iterator[Finding]:
 
 
 def _lost_links(found: Survey) -> Iterator[Finding]:
-    """Tell of links between members that are up: of others there is more to say."""
+    """Yield the lost links between members that are up. Other members are already reported as unavailable."""
     up = [node.name for node in found.members if node.status == "up" and found.accounts[node.name].stats]
     for name, others in lost_links({name: found.accounts[name].members for name in up}).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
@@ -87,7 +90,7 @@ def _refusals(found: Survey) -> Iterator[Finding]:
 
 
 def _led(account: Account) -> list[int]:
-    """Return the partitions whose leader a node knows; a witness that leads serves nobody."""
+    """Return the partitions whose leader this node knows. A witness leader cannot serve, so it does not count."""
     leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
     return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
@@ -98,7 +101,7 @@ def _refused(
 ) -> int:
     """Count the partitions of an AP keyspace for which no node has links to enough owners."""
     if keyspace.get("availability") != "quorum" and what == "writes":
-        # Where no owner can be reached, others take them.
+        # Fallback nodes accept the writes if no owner is reachable.
         return 0
     target = cast("int | str", keyspace["r" if what == "reads" else "w"])
     if keyspace.get("availability") != "quorum":
@@ -115,7 +118,7 @@ def _is_met(target: int | str, row: Sequence[int], account: Account) -> bool:
 
 
 def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> ReplicaSet:
-    """Return the replicas of a partition, which ``row`` has as positions in a topology's ``nodes``."""
+    """Return the replica set of a partition. ``row`` lists its owners as indexes into ``nodes``."""
     owners = tuple(NodeIndex(owner) for owner in row)
     by_dc: dict[str, int] = {}
     for owner in row:

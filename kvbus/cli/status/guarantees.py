@@ -1,4 +1,4 @@
-"""What a keyspace promises, in words: what its R and W are good for."""
+"""Descriptions of the consistency guarantees that follow from a keyspace's R and W."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvbus.core.quorum import Clause, ReplicaSet, needed_for, target_clauses
 
 
 def waits_for(keyspace: Mapping[str, object], size: str) -> str:
-    """Say how many copies must answer; ``size`` is ``r`` or ``w`` of a keyspace as ``hello`` tells it."""
+    """Describe a quorum size. ``size`` is ``r`` or ``w``, and ``keyspace`` is an entry of a ``hello`` reply."""
     if keyspace["mode"] == "cp":
         return "majority"
     target = keyspace[size]
@@ -17,12 +17,12 @@ def waits_for(keyspace: Mapping[str, object], size: str) -> str:
 
 
 def if_fewer_answer(keyspace: Mapping[str, object]) -> str:
-    """Say what becomes of an operation then."""
+    """Describe the outcome of an operation that does not reach its quorum."""
     return "refused" if keyspace["mode"] == "cp" or keyspace.get("availability") == "quorum" else "degraded"
 
 
 def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
-    """Say what a read that enough copies answer is sure to see; ``replicas`` are those of a key."""
+    """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
     if keyspace["mode"] == "cp" or all(
@@ -32,18 +32,21 @@ def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     if len(dcs) > 1 and all(_meet(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"
     if len(dcs) > 1 and all(_meet(_near(r, replicas, dc), _near(w, replicas, dc)) for dc in dcs):
-        # Far copies count in the place of near ones that cannot be reached.
+        # This is not a guarantee, because remote replicas count in place of unreachable local ones.
         return "mostly the last write in its data centre"
     return "maybe old data"
 
 
 def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
-    """Return what must answer, as clauses of which each holds by itself."""
+    """Return a quorum as a list of clauses, each of which must be satisfied."""
     return [*target_clauses(target, replicas, dc), (replicas.mask, needed_for(target, replicas, dc))]
 
 
 def _near(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
-    """As :func:`_clauses`, where near copies answer first: of a number of copies, as many as there are near ones."""
+    """Return the clauses of a quorum, assuming that local replicas respond first.
+
+    A numeric quorum is capped at the number of local replicas.
+    """
     near = replicas.dc_masks[dc]
     if isinstance(target, int):
         return [(near, min(target, near.bit_count()))]
@@ -51,5 +54,5 @@ def _near(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
 
 
 def _meet(reads: Sequence[Clause], writes: Sequence[Clause]) -> bool:
-    """Say whether whoever answers a read has always answered the write before it."""
+    """Return whether every read quorum overlaps every write quorum."""
     return any(r + w > (read | written).bit_count() for read, r in reads for written, w in writes)

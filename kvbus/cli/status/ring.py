@@ -1,4 +1,4 @@
-"""``kvbus ring``: who holds which partition, and how even that is."""
+"""``kvbus ring``: partition ownership and its balance across the nodes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _BAR = 16
 _GAP = "   "
 _ROOM = "░"
 _ALIKE = ("dc", "rack", "weight")
-"""Columns that are left out while all nodes have the same there."""
+"""Columns that are hidden when all nodes have the same value."""
 _EXPLAINED = ("fair share", "at most", "first owner of")
 
 
 def ring(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
-    """Show each partition's replicas in order of preference, and how many each node holds."""
+    """Show each partition's replicas in order of preference, and the number of replicas on each node."""
     with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         nodes, owners = link.nodes, cast("Sequence[Sequence[int]]", link.topology["owners"])
         loads = _loads(link, nodes, owners)
@@ -50,13 +50,13 @@ def ring(folder: FolderOption = None, connect: ConnectOption = None, output: Out
 
 
 def moves(nodes: Sequence[NodeView], moving: Sequence[tuple[int, int | None, int]]) -> dict[tuple[str, str], int]:
-    """Count the replicas that move, by who gives them ("" for one that no node gives up) and who takes them."""
+    """Count the moving replicas by (source, target). The source is "" for an additional replica."""
     pairs = [("" if giver is None else nodes[giver].name, nodes[taker].name) for _, giver, taker in moving]
     return dict(sorted(Counter(pairs).items()))
 
 
 def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
-    """Tell for people what :func:`moves` has counted."""
+    """Format the result of :func:`moves` for display."""
     return [f"  {giver or 'new copies'} → {taker}: {count}" for (giver, taker), count in counts.items()]
 
 
@@ -89,7 +89,7 @@ def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequenc
 
 
 def replicas_of(nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> int | dict[str, int]:
-    """Return N as the table shows it: the number in each data centre where that is the same for all partitions."""
+    """Return the replication factor, by data centre if all partitions are spread over them in the same way."""
     counts = [Counter(nodes[index].dc for index in row) for row in owners]
     if len(counts[0]) > 1 and all(count == counts[0] for count in counts):
         return dict(counts[0])
@@ -97,7 +97,7 @@ def replicas_of(nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> i
 
 
 def ring_lines(owners: Sequence[Sequence[str]], width: int) -> list[str]:
-    """Lay the partitions out in as many columns as ``width`` characters hold, each column read downwards."""
+    """Arrange the partitions in columns that fit in ``width`` characters and read from top to bottom."""
     digits = len(str(len(owners) - 1))
     name_width = max(len(name) for row in owners for name in row)
     cells = [
@@ -110,7 +110,7 @@ def ring_lines(owners: Sequence[Sequence[str]], width: int) -> list[str]:
 
 
 def _draw(loads: Sequence[Mapping[str, object]]) -> None:
-    """Draw what each node holds, but witnesses; its place and weight only where nodes differ in them."""
+    """Print the load of each node except witnesses. Location and weight appear only if they differ."""
     headings = ["node", *_ALIKE, "replicas", *_EXPLAINED, "load"]
     holders = [load for load in loads if load["replicas"] or load["bound"]]
     fullest = max(cast("int", load[count]) for load in holders for count in ("bound", "replicas"))

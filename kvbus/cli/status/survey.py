@@ -1,4 +1,4 @@
-"""What all members of a cluster say of themselves and of each other, put together."""
+"""A survey of the cluster, which combines every member's statistics and its view of the other members."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ _BADNESS = {"suspect": 1, "down": 2}
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What one member said; all of it is empty where it did not answer, and ``error`` may say why."""
+    """One member's replies. All fields are empty if it did not respond, except that ``error`` may give the reason."""
 
     hello: Mapping[str, object] = field(default_factory=dict[str, object])
     topology: Mapping[str, object] = field(default_factory=dict[str, object])
     stats: Mapping[str, int] = field(default_factory=dict[str, int])
     members: Sequence[NodeView] = ()
-    """The members as it sees them."""
+    """This node's view of the members."""
     rules: Sequence[Mapping[str, object]] = ()
-    """The faults that it makes on purpose."""
+    """The fault injection rules that are active on this node."""
     error: str = ""
     clock_ahead: float = 0.0
-    """By how many seconds its clock is at least ahead of this machine's; below 0 where it is behind."""
+    """A lower bound on the node's clock offset from this machine, in seconds. Negative if the node is behind."""
 
 
 class Survey(NamedTuple):
-    """A cluster as its members describe it.
+    """The state of a cluster as reported by its members.
 
-    ``asked`` is the one that named the others; ``hello`` and ``topology`` are those of a member that knows the newest
-    epoch; ``members`` have the state that most of them say, and ``accounts`` what each one said, by name.
+    ``asked`` is the node that was contacted first. ``hello`` and ``topology`` come from a member that knows the newest
+    epoch. ``members`` have the status that most nodes report. ``accounts`` maps each member's name to its replies.
     """
 
     asked: str
@@ -49,7 +49,7 @@ class Survey(NamedTuple):
 
 
 def survey(link: Connection, deadline_ms: int) -> Survey:
-    """Ask all members, also those that only others know of."""
+    """Query all members, including those that the first node does not know about."""
     from concurrent.futures import ThreadPoolExecutor
 
     asked = str(link.hello["node"])
@@ -67,10 +67,10 @@ def survey(link: Connection, deadline_ms: int) -> Survey:
 
 
 def agreed(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:
-    """Return the members with the state that most of the ``views`` give them: not that of a node that is cut off.
+    """Return the members with the status that most ``views`` report, so that an isolated node is outvoted.
 
-    Where as many say otherwise, the worse state counts; but where that would leave nobody up, the cluster is split, and
-    whoever is up on some side is up.
+    In a tie, the worse status wins. If the result has no member that is up, the cluster is split by a network
+    partition. In that case, a member counts as up if any view reports it as up.
     """
     said: dict[str, list[NodeView]] = {node.name: [] for node in members}
     for view in views:
@@ -93,7 +93,10 @@ def _median(node: NodeView, said: Sequence[NodeView]) -> NodeView:
 
 
 def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
-    """Return who has no link to whom, each link once: at the one that lacks the most. ``views`` are by node."""
+    """Map nodes to the peers that they have no link to. ``views`` is keyed by node name.
+
+    Each lost link appears once, under the node that has lost the most links.
+    """
     lost: dict[str, set[str]] = {name: set() for name in views}
     for name, view in views.items():
         for other in {node.name for node in view if node.link == "down"} & views.keys():
@@ -109,7 +112,7 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
 
 
 def wrong_clocks(accounts: Mapping[str, Account]) -> dict[str, float]:
-    """Return by how many seconds which clocks differ from most, where that is much; this machine's has a vote."""
+    """Return the offset in seconds of each clock that is far from the median, which includes this machine."""
     usual = median_low([0.0, *(account.clock_ahead for account in accounts.values() if account.stats)])
     return {
         name: account.clock_ahead - usual
@@ -119,7 +122,7 @@ def wrong_clocks(accounts: Mapping[str, Account]) -> dict[str, float]:
 
 
 def _outside(moment: float, begin: float, end: float) -> float:
-    """Return how far ``moment`` is from the nearer end of a span of time; 0 within it."""
+    """Return the signed distance from ``moment`` to an interval, or 0 if it lies inside."""
     return max(0.0, moment - end) + min(0.0, moment - begin)
 
 

@@ -1,4 +1,4 @@
-"""``kvbus inspect``: what single files of a data directory hold. Source: docs/OPERATING.md, "Looking at the files"."""
+"""``kvbus inspect``: show the contents of storage files. Source: docs/OPERATING.md, "Looking at the files"."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ def inspect(
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show what files of the storage engine hold, be they damaged, of a running node or a copy; nothing is changed.
+    """Show the contents of storage engine files without modifying them.
 
-    Ends with 1 if one of them is damaged.
+    The files may be corrupt, and they may belong to a running node or to a backup. The command exits with status 1 if a
+    file is corrupt.
     """
     is_damaged = False
     for number, file in enumerate(files):
@@ -102,7 +103,7 @@ def _print_fields(found: Inspection, width: int) -> None:
 
 
 def print_damage(damage: Sequence[Damage], width: int) -> None:
-    """Print a line for each damage, wrapped."""
+    """Print one wrapped line for each instance of corruption."""
     for each in damage:
         head = _INDENT if each.offset is None else f"{_INDENT}byte {each.offset}: "
         say("\n".join(wrap(each.what, width, initial_indent=head, subsequent_indent=_INDENT * 2)))
@@ -121,5 +122,5 @@ def _print_listing(listing: Listing) -> None:
 
 
 def _name(words: str) -> str:
-    """Return a field's or a column's name for programs."""
+    """Convert a field or column name to a JSON key."""
     return words.replace(" ", "_")

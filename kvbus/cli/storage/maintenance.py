@@ -1,4 +1,4 @@
-"""``kvbus flush``, ``compact`` and ``repair``: have running nodes do now what they do by themselves when it is due."""
+"""``kvbus flush``, ``compact`` and ``repair``: trigger maintenance that nodes otherwise run automatically."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Wait a
 
 @dataclass(slots=True)
 class Progress:
-    """How far one node has come; ``after`` is what it said last, None where nobody has asked."""
+    """The progress of a maintenance job on one node. ``after`` holds its latest stats, or None before any poll."""
 
     node: str
     before: Stats
@@ -48,12 +48,12 @@ class Progress:
 
     @property
     def damaged_tables(self) -> int:
-        """Tables that were found damaged by the time the order was done."""
+        """The number of corrupt tables that the node reported in the latest poll."""
         return 0 if self.after is None else _of(self.after, "damaged_tables")
 
     @property
     def failures(self) -> int:
-        """How often flushes and compactions have failed since the order."""
+        """The number of flushes and compactions that have failed since the request."""
         now = self.before if self.after is None else self.after
         return _of(now, "maintenance_failures") - _of(self.before, "maintenance_failures")
 
@@ -66,7 +66,7 @@ def flush(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Move what nodes hold in memory to tables on the disk, so that a start has no log to replay."""
+    """Flush memtables to tables on disk, so that a restart has no commit log to replay."""
     _order("flush", is_flushed, name, timeout if wait else None, folder, connect, output)
 
 
@@ -78,7 +78,11 @@ def compact(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Merge all tables of nodes into one level, a piece at a time; what is in memory stays there (kvbus flush)."""
+    """Compact each node's tables into one level.
+
+    The compaction runs in small steps. It does not include data that is still in memory; run kvbus flush first to
+    include it.
+    """
     _order("compact", is_compacted, name, timeout if wait else None, folder, connect, output)
 
 
@@ -90,31 +94,34 @@ def repair(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Have nodes compare their copies now, and send each other what is missing; they also do it by themselves."""
+    """Run anti-entropy now: nodes compare their replicas and exchange missing records.
+
+    Nodes also do this automatically.
+    """
     fields = {} if partition is None else {"partition": partition}
     _order("repair", is_repaired, name, timeout, folder, connect, output, fields)
 
 
 def is_repaired(before: Stats, now: Stats) -> bool:
-    """Say whether no comparison is under way."""
+    """Return whether no anti-entropy exchange is in progress."""
     del before
     return now.get("ap_open_exchanges", 0) == 0
 
 
 def is_flushed(before: Stats, now: Stats) -> bool:
-    """Say whether all that was in memory ``before`` is in tables; what came later may wait in memory again."""
+    """Return whether all data that was in memory ``before`` is in tables. Later writes may still be in memory."""
     flushes = _of(now, "flushes") - _of(before, "flushes")
     return _of(now, "frozen_memtables") == 0 or flushes > _of(before, "frozen_memtables")
 
 
 def is_compacted(before: Stats, now: Stats) -> bool:
-    """Say whether nothing of the ordered compaction is left to do."""
+    """Return whether the requested compaction has finished."""
     del before
     return _of(now, "compacting_all") == 0
 
 
 def _of(stats: Stats, name: str) -> int:
-    """Return one of the engine's stats; 0 for an engine that has no such thing."""
+    """Return an engine statistic, or 0 if the engine does not provide it."""
     return stats.get(f"engine_{name}", 0)
 
 
@@ -180,7 +187,7 @@ def _follow(
     timeout: float,
     progress: Progress,
 ) -> None:
-    """Ask one node until it is done, the time is over or it does not answer."""
+    """Poll one node until its job finishes, the timeout expires or the node stops responding."""
     try:
         with connected_to(nodes[progress.node]) as link:
             while True:

@@ -1,4 +1,7 @@
-"""``kvbus verify``: is all that a stopped node keeps whole? Source: docs/OPERATING.md, "Looking at the files"."""
+"""``kvbus verify``: check a stopped node's data for corruption.
+
+Source: docs/OPERATING.md, "Looking at the files".
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,9 @@ def verify(
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Read and check everything that a stopped node keeps; nothing is changed, and it cannot start meanwhile.
+    """Check all data of a stopped node for corruption without modifying it.
 
-    Ends with 1 if a file is damaged or missing.
+    The node cannot start while the check runs. The command exits with status 1 if a file is corrupt or missing.
     """
     reports: list[FileReport] = []
     with failures_shown(output, unusable=EXIT_USAGE), _verification(data_dir, engine) as found:
@@ -89,7 +92,7 @@ def _print_sum(reports: list[FileReport]) -> None:
     for line in wrap(f"not the engine's: {', '.join(others)}", console().width) if others else ():
         say(line)
     if counts["damaged"]:
-        # Without the log, the manifest or the file of a table, no node starts.
+        # A node cannot start without its log, its manifest or any of its table files.
         can_start = all(each.kind == "table" and each.size_bytes for each in reports if each.state == "damaged")
         say("\n" + "\n".join(wrap(f"{_FIX} {_REPAIRS}" if can_start else _FIX, console().width)))
 

@@ -1,4 +1,4 @@
-"""The writing of a file's records into a cluster: in the file's order, and again where the outcome is unknown."""
+"""The bulk writer of ``kvbus load``. It keeps the file's order and retries writes with an unknown outcome."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ if TYPE_CHECKING:
     from kvbus.client.pipeline import Pipeline, Ticket
 
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
-"""Between the attempts to store a record whose outcome is unknown, as after a node's death."""
+"""The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
 
 
 @dataclass(slots=True)
 class Tally:
-    """What became of the records so far; ``problems`` holds what to tell, in the order of the file.
+    """The running totals of a load.
 
-    All records that could be read before line ``stored_before`` are stored; ``stopped`` says why the rest was not read.
+    ``problems`` holds the error messages in file order. All valid records before line ``stored_before`` are stored.
+    ``stopped`` is the reason why the rest of the file was not read.
     """
 
     loaded: int = 0
@@ -41,7 +42,7 @@ class Tally:
 
 
 class _Put(NamedTuple):
-    """One write of the record at ``place``."""
+    """One write for the record at index ``place`` of its chunk."""
 
     place: int
     key: bytes
@@ -52,10 +53,10 @@ class _Put(NamedTuple):
 
 
 class Store:
-    """Writes records and notes in ``tally`` what becomes of them.
+    """A writer that stores records and counts the outcomes in ``tally``.
 
-    ``keyspaces`` are the cluster's, with whether each keeps siblings. ``only`` is the one to write to; if it is None,
-    that is up to the records.
+    ``keyspaces`` maps each keyspace of the cluster to whether it keeps siblings. ``only`` is the only keyspace that may
+    be written. If it is None, each record chooses its keyspace.
     """
 
     def __init__(
@@ -75,11 +76,11 @@ class Store:
         self._wait = wait
 
     def take(self, chunk: Sequence[Entry]) -> None:
-        """Write the records of a chunk; where no node answers to any of them, the load is stopped.
+        """Write a chunk of records. Stop the load if no node responds to any of the writes.
 
         Raises:
-            UnknownKeyspace: one belongs to a keyspace that is not there; nothing of the chunk is written.
-            ConfigError: one belongs to another keyspace than the only one.
+            UnknownKeyspace: A record's keyspace does not exist. Nothing in the chunk is written.
+            ConfigError: A record belongs to a keyspace other than ``only``.
         """
         if not self._tally.failed:
             self._tally.stored_before = chunk[0][0]
@@ -104,7 +105,7 @@ class Store:
         self._tally.failed += failed.values()
         self._tally.loaded += len(records) - len(failed)
         if not self._tally.failed:
-            # Not the line after it: the next record may begin in the same one.
+            # The following line would be wrong here, because the next record may begin on the same line.
             self._tally.stored_before = chunk[-1][0]
         if records and len(failed) == len(records) and all(map(_is_unanswered, failed.values())):
             self._tally.stopped = f"no node answers ({_cause(failed[min(failed)])})"
@@ -129,9 +130,10 @@ class Store:
         return self._keyspaces[keyspace]
 
     def _put(self, records: Sequence[tuple[int, Record]]) -> dict[int, ClientError]:
-        """Write all; return the errors by the records' places.
+        """Write the records and return the errors by record index.
 
-        One write of a key waits for the other: the first takes the place of what is there, siblings come beside it.
+        Writes to the same key run one after another. A record's first version replaces the existing value, and its
+        other versions are added as siblings.
         """
         turns: list[list[_Put]] = [[]]
         turn_of: dict[tuple[str | None, bytes], int] = {}
@@ -146,7 +148,7 @@ class Store:
         for puts in turns:
             left = [put for put in puts if put.place not in failed]
             if is_cut_off:
-                # Each further turn would wait for its whole deadline.
+                # Each further round would wait for its full deadline.
                 failed |= dict.fromkeys([put.place for put in left], next(reversed(failed.values())))
                 continue
             errors = self._put_surely(left)
@@ -155,9 +157,9 @@ class Store:
         return failed
 
     def _put_surely(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
-        """Write each key once, and again where the outcome is unknown; return the errors by the records' places.
+        """Write distinct keys, retry those with an unknown outcome, and return the errors by record index.
 
-        A sibling is not written again: it could come beside itself.
+        A sibling write is not retried, because it is not idempotent and could create a duplicate sibling.
         """
         failed = self._put_once(puts)
         for seconds in _PAUSES_SECONDS:
@@ -168,7 +170,7 @@ class Store:
                 break
             self._wait(seconds)
             errors = self._put_once(unknown)
-            # The first error stays: what it left open is not settled by a later refusal.
+            # The first error is kept, because a later rejection does not prove that the first attempt had no effect.
             for put in unknown:
                 if put.place not in errors:
                     del failed[put.place]
@@ -210,5 +212,5 @@ def _told(error: ClientError) -> str:
 
 
 def _cause(error: ClientError) -> str:
-    """Return the message without the advice that is for single operations."""
+    """Return the error message without its advice, which applies only to single operations."""
     return error.message.partition(";")[0]

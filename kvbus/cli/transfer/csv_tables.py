@@ -1,4 +1,4 @@
-"""Tables of records, as spreadsheets read and write them: CSV with any separator, whose header names the columns."""
+"""Reading and writing records as spreadsheet CSV, with a header row and one of several separators."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from kvbus.cli.transfer.records import KNOWN, BadRecord, Record, decoder, fields
 from kvbus.errors import ConfigError
 
 Entry = tuple[int, Record | BadRecord]
-"""The number of a line, and the record that begins there or what is wrong with it."""
+"""A line number, with either the record that begins on that line or its parse error."""
 
 _SEPARATORS = ",;\t|"
 _MOST_CELL_CHARACTERS = 16 << 20
 _LEFT_OUT = "…"
-"""Stands for the field of a column that is not to be read."""
+"""The placeholder field name for a column that is skipped."""
 _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings")}
 _SHORTENED = re.compile(r"\d([.,]\d+)?E\+\d+")
 _CALCULATED = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
 
 
 class Columns(NamedTuple):
-    """What the user says of a table: which columns hold keys and values, and whether unknown ones are left out."""
+    """The user's CSV options: the key column, the value column, and whether to skip unknown columns."""
 
     key: str | None = None
     value: str | None = None
@@ -34,7 +34,7 @@ class Columns(NamedTuple):
 
 
 class Header(NamedTuple):
-    """The line that names a table's columns."""
+    """The header row of a CSV file."""
 
     line: int
     titles: Sequence[str]
@@ -43,7 +43,7 @@ class Header(NamedTuple):
 
 
 def header_in(number: int, line: str, columns: Columns) -> Header | None:
-    """Return the header that this line is, or None: a title may stand above it."""
+    """Parse a line as a header. Return None if it is not one, for example if it is a title above the header."""
     csv.field_size_limit(_MOST_CELL_CHARACTERS)
     for separator in _SEPARATORS:
         try:
@@ -57,14 +57,14 @@ def header_in(number: int, line: str, columns: Columns) -> Header | None:
 
 
 def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
-    """Return the field that each column holds; a title that is none stays as it is."""
+    """Return the field name of each column. A title that is not a known field is only normalised."""
     fields = [own_name(title) for title in titles]
     for field, wanted in (("key", columns.key), ("value", columns.value)):
         if wanted is None:
             continue
         places = [place for place, title in enumerate(titles) if title.strip() == wanted.strip()]
         places = places or [place for place, title in enumerate(titles) if own_name(title) == own_name(wanted)]
-        # Whatever else has such a name is another column.
+        # The trailing space makes any other column with this field's name an unknown column.
         fields = [f"{name} " if name in _IN_PLACE_OF[field] else name for name in fields]
         for place in places:
             fields[place] = field
@@ -72,10 +72,10 @@ def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
 
 
 def rows(header: Header, columns: Columns, lines: Iterable[str]) -> Iterator[Entry]:
-    """Yield the records under a header.
+    """Yield the records that follow a header.
 
     Raises:
-        ConfigError: its columns are not those of records.
+        ConfigError: The header has duplicate or unknown columns, or it has no value column.
     """
     fields = _known_fields(header, columns)
     is_spaced = all(title.startswith(" ") for title in header.titles[1:])
@@ -143,7 +143,7 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
 
 
 def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
-    """Return lines of a table with these columns, which :func:`rows` reads as these records."""
+    """Format records as CSV rows with the given columns, in a form that :func:`rows` reads back."""
     text = StringIO(newline="")
     writer = csv.DictWriter(text, fields)
     for record in records:
@@ -155,5 +155,5 @@ def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
 
 
 def _is_kept(text: str) -> bool:
-    """Say whether a spreadsheet shows a text as it is, and a reader sees that there is one."""
+    """Return whether a spreadsheet displays the text visibly and unchanged."""
     return not text or not (text.isspace() or _CALCULATED.match(text) or _SHORTENED.fullmatch(text))

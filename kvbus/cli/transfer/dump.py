@@ -1,4 +1,4 @@
-"""``kvbus dump``: a keyspace's records to a file that ``kvbus load`` reads."""
+"""``kvbus dump``: export a keyspace to a file that ``kvbus load`` can import."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ def dump(
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = _DEADLINE_MS,
 ) -> None:
-    """Write all keys of a keyspace with their values for kvbus load, as JSON lines or CSV; the cluster goes on.
+    """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.
 
-    Siblings and what is left of each value's life are kept. A majority of each key's owners must answer, unless --cl
-    says otherwise. What is written meanwhile may or may not be in it.
+    The dump includes siblings and remaining TTLs. A majority of each key's owners must respond, unless you set --cl.
+    The cluster keeps serving requests, and writes made during the dump may or may not be included.
     """
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks names one keyspace, and --all-keyspaces takes all; leave one of them out")
@@ -90,7 +90,7 @@ def dump(
 
 
 def _form(path: Path | None, names_keyspaces: bool) -> tuple[bytes, Callable[[str, Iterable[ScanEntry]], bytes]]:
-    """Return what a dump of this name begins with, and what writes a keyspace's entries: CSV or JSON lines."""
+    """Return the file header and the entry encoder. The file name selects CSV or JSON lines."""
     from kvbus.cli.transfer.csv_tables import table_rows
     from kvbus.cli.transfer.records import FIELDS, KEYSPACE, Record, Version, record_line
 
@@ -101,16 +101,16 @@ def _form(path: Path | None, names_keyspaces: bool) -> tuple[bytes, Callable[[st
     if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
         return b"", lambda keyspace, entries: b"".join(map(record_line, records(keyspace, entries)))
     columns = (KEYSPACE, *FIELDS) if names_keyspaces else FIELDS
-    # Without the mark a spreadsheet takes the text for Windows-1252.
+    # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
     head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
     return head, lambda keyspace, entries: table_rows(columns, records(keyspace, entries)).encode()
 
 
 @contextmanager
 def written(path: Path | None) -> Generator[IO[bytes]]:
-    """Open the output; a regular file takes its name only once it is whole and on the disk.
+    """Open the output. A regular file is renamed into place only after it is complete and fsynced.
 
-    ``-`` is standard output, and a file whose name ends with .gz is compressed.
+    ``-`` means standard output. A file whose name ends in .gz is compressed.
     """
     if path is None or str(path) == "-":
         yield sys.stdout.buffer
@@ -143,7 +143,7 @@ def written(path: Path | None) -> Generator[IO[bytes]]:
 
 @contextmanager
 def _progress(link: Connection) -> Generator[Callable[[str, bytes], None]]:
-    """Draw how many partitions are done where somebody watches standard error; yields ``reached(keyspace, key)``."""
+    """Yield a ``reached(keyspace, key)`` callback that draws a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda keyspace, key: None
         return

@@ -1,4 +1,6 @@
-"""What etcd and Consul export as JSON, recognised by the names in it; values are in Base64, and so are etcd's keys.
+"""Parsers for the JSON exports of etcd and Consul, which are recognised by their field names.
+
+Both encode values in Base64. etcd also encodes keys in Base64.
 
 Sources: etcd, api/etcdserverpb/rpc.proto (RangeResponse) and api/mvccpb/kv.proto, which ``etcdctl get -w json`` prints;
 Consul, command/kv/impexp/kvimpexp.go (``consul kv export``) and api/kv.go (its HTTP API).
@@ -23,9 +25,9 @@ Note = Callable[[str], None]
 
 
 def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
-    """Return the records in an object of etcd or Consul; None where it is none of theirs.
+    """Return the records in an etcd or Consul object, or None if the object has neither format.
 
-    ``note`` is told what they had and a record cannot have.
+    ``note`` receives notices for the user, for example about lease TTLs that cannot be imported.
     """
     fields = _by_plain_names(found)
     if "header" in fields and fields.keys() <= _ETCD_REPLY and "revision" in _by_plain_names(fields["header"]):
@@ -39,7 +41,7 @@ def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRe
 
 
 def _by_plain_names(found: object) -> _Fields:
-    """Return an object's fields as if ``ModRevision`` and ``mod_revision`` were written alike, as different APIs do."""
+    """Normalise an object's field names, because APIs use both ``ModRevision`` and ``mod_revision``."""
     if not isinstance(found, dict):
         return {}
     return {name.replace("_", "").lower(): value for name, value in cast("_Fields", found).items()}
@@ -57,7 +59,7 @@ def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:
 
 
 def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
-    """Read a key and its value; etcd leaves out what is empty or zero."""
+    """Parse one etcd entry. etcd omits fields that are empty or zero."""
     try:
         key = bytes_of(entry.get("key"), "the key")
         value = bytes_of(entry.get("value", ""), f"the value of {readable(key)}")
@@ -69,7 +71,7 @@ def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
 
 
 def _consul_entry(entry: _Fields) -> Record | BadRecord:
-    """Read a key, which is text, and its value."""
+    """Parse one Consul entry, whose key is plain text."""
     try:
         key = key_of(entry["key"])
         return Record(key, (Version(bytes_of(entry["value"] or "", f"the value of {readable(key)}"), None),))

@@ -1,4 +1,4 @@
-"""Files of records in the forms that people have: JSON lines, a JSON array or object, or a table with a header."""
+"""Detection and parsing of the input formats: JSON lines, a JSON array or object, and CSV with a header."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ from kvbus.errors import ConfigError
 Line = tuple[int, str]
 
 _TITLE_LINES = 10
-"""So many lines may stand above a table's header."""
+"""The number of lines that are searched for a CSV header."""
 _EXAMPLE = '{"key": "…", "value": …}'
 _ANY_TABLE = Columns()
 _BETWEEN = re.compile(r"[\s,\[\]]*")
 
 
 def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = lambda _: None) -> Iterator[Entry]:
-    """Yield what the lines of a file hold, whichever form it has; ``note`` is told what was left out.
+    """Detect the file's format and yield its entries. ``note`` receives notices for the user.
 
     Raises:
-        ConfigError: it has none of them.
+        ConfigError: The format is not recognised.
     """
     lines = enumerate(source, 1)
     number = 0
@@ -51,7 +51,7 @@ def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = l
 
 
 def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
-    """Look at the first two lines that are not empty, which tell the form."""
+    """Choose a parser based on the first two non-empty lines."""
     head: list[Line] = []
     told: list[str] = []
     for line in lines:
@@ -73,7 +73,7 @@ def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[En
 
 
 def _is_spread(told: Sequence[str]) -> bool:
-    """Say whether the first object is all there is, or goes on after its first line."""
+    """Return whether the first object is the only one or spans several lines."""
     if len(told) == 1:
         return True
     try:
@@ -95,9 +95,9 @@ def _json_lines(lines: Iterable[Line], note: Note) -> Iterator[Entry]:
 
 
 def _document(text: str, note: Note) -> Iterator[Entry]:
-    """Yield the records of an array, or of objects that stand one after the other over any number of lines.
+    """Yield the records of a JSON array, or of consecutive objects that may span several lines.
 
-    An object that is the whole file may hold a value for each key instead.
+    If the file is a single object, that object may instead map keys to values.
     """
     number, counted, at = 1, 0, 0
     is_first = True
@@ -152,7 +152,7 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
 
 
 def _records(found: object, note: Note) -> Iterable[Record | BadRecord]:
-    """Return the record that an object is, or all in an object of another store."""
+    """Return the single record that an object describes, or all records in an etcd or Consul object."""
     if not isinstance(found, dict):
         raise BadRecord(f"write {_EXAMPLE}")
     fields = cast("dict[str, object]", found)
@@ -161,7 +161,7 @@ def _records(found: object, note: Note) -> Iterable[Record | BadRecord]:
 
 
 def _pairs(found: object) -> Iterable[tuple[str, object]]:
-    """Return the members of an object that is no record but has a value for each key."""
+    """Return the items of an object that maps keys to values, or nothing if the object is a record."""
     if not isinstance(found, dict):
         return ()
     members = cast("Mapping[str, object]", found)
@@ -170,7 +170,7 @@ def _pairs(found: object) -> Iterable[tuple[str, object]]:
 
 
 def _ambiguity(found: object) -> BadRecord | None:
-    """Say what is unclear of an object with the names of fields and others, which may be a record or hold keys."""
+    """Return an error if an object mixes record fields with other names, and so could be a record or a map."""
     names = list(cast("Mapping[str, object]", found)) if isinstance(found, dict) else []
     fields = [name for name in names if own_name(name) in FIELDS]
     others = [name for name in names if own_name(name) not in FIELDS]

@@ -1,4 +1,4 @@
-"""``kvbus load``: a file's records into a keyspace."""
+"""``kvbus load``: import the records of a file into a keyspace."""
 
 from __future__ import annotations
 
@@ -90,12 +90,12 @@ def load(
         ),
     ] = None,
 ) -> None:
-    """Store the records of a file: JSON lines, a JSON array or object, a CSV table, or an export of etcd or Consul.
+    """Import records from JSON lines, a JSON array or object, CSV, or an etcd or Consul export.
 
-    A table begins with a line that names its columns: key, value and, if need be, ttl_ms, for how long a value lives.
+    A CSV file begins with a header row that names its columns: key, value and optionally ttl_ms.
 
-    A line that cannot be read is named and left out; all others are stored. A key that has a value gets the new one
-    instead, so the same file can be loaded again.
+    Invalid lines are reported and skipped, and all other records are stored. Existing values are overwritten, so it is
+    safe to load the same file again.
     """
     from kvbus.cli.transfer.csv_tables import Columns
     from kvbus.cli.transfer.file_formats import entries
@@ -109,7 +109,7 @@ def load(
         options: WriteOptions = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline_ms}
         store = Store(lambda: link.client.pipeline(raise_on_error=False), _keyspaces(link), ks, options, tally)
         try:
-            # A text that nobody holds any more closes the file below it.
+            # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
             text = opened_text(source, encoding)
             found = entries(text, Columns(key, value, skip_others), _note)
             with _progress(source) as advance:
@@ -130,12 +130,12 @@ def load(
 
 @cache
 def _note(said: str) -> None:
-    """Tell once what may hold for each record."""
+    """Print a notice only once, even if it applies to every record."""
     complain(f"kvbus: {said}")
 
 
 def _keyspaces(link: Connection) -> dict[str, bool]:
-    """Return the cluster's keyspaces, with whether each keeps siblings."""
+    """Map each keyspace of the cluster to whether it keeps siblings."""
     return {name: each["mode"] == "ap" and each.get("conflicts") != "newest" for name, each in link.keyspaces.items()}
 
 
@@ -153,7 +153,7 @@ def _opened(file: str) -> Generator[BufferedReader]:
 
 @contextmanager
 def _progress(source: BufferedReader) -> Generator[Callable[[], None]]:
-    """Draw how much of the file is read where somebody watches standard error; yields ``advance()``."""
+    """Yield an ``advance()`` callback that draws a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda: None
         return
@@ -197,7 +197,7 @@ def _tell(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
 
 
 def _ended(tally: Tally) -> list[str]:
-    """Say how far a load came that was stopped."""
+    """Return the message that reports how far a stopped load got, or nothing if the load completed."""
     if not tally.stopped:
         return []
     is_told = tally.loaded and tally.stored_before > 1

@@ -1,20 +1,20 @@
-"""Numbers as the spreadsheets of different countries write them: 60,000.00, 60.000,00, 60 000 or 60’000."""
+"""Parsing of locale-specific numbers from spreadsheets, such as 60,000.00, 60.000,00, 60 000 and 60’000."""
 
 from __future__ import annotations
 
 import re
 
 _SPACES = re.compile(r"(?<=\d)[ \u00a0\u2009\u202f'’\u066c](?=\d{3}(?!\d))")
-"""These part thousands and nothing else."""
+"""Characters that can only be thousands separators."""
 _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 _GROUPED = re.compile(r"\d{1,3}(?:([.,])\d{2,3}(?:\1\d{2,3})*)?(?<=\d{3})")
 
 
 def plain_number(text: str) -> str:
-    """Return a number as programs write it, with nothing but a point before its decimals; other text as it is.
+    """Remove thousands separators and use a point as the decimal mark. Other text is returned unchanged.
 
     Raises:
-        ValueError: it may be two numbers, as 60.000 may be 60 or 60000; the message names them.
+        ValueError: The number is ambiguous. For example, 60.000 may mean 60 or 60000.
     """
     text = text.strip()
     if text.isdecimal():
@@ -27,7 +27,7 @@ def plain_number(text: str) -> str:
     if not marks:
         return number
     if len(marks) > 1 and marks[-1] == marks[0]:
-        # A number has decimals once.
+        # A decimal mark appears only once, so a repeated mark must be a thousands separator.
         return number.replace(marks[0], "") if _GROUPED.fullmatch(number) else text
     whole, decimals = number.rsplit(marks[-1], 1)
     if len(marks) > 1:

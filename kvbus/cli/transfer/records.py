@@ -1,4 +1,4 @@
-"""A key and what it holds, as ``kvbus dump`` writes it and ``kvbus load`` reads it.
+"""The record format that ``kvbus dump`` writes and ``kvbus load`` reads.
 
 Source: docs/OPERATING.md, "Dump and load".
 """
@@ -18,23 +18,23 @@ KEYSPACE = "keyspace"
 MAX_TTL_MS = 1 << 46
 KNOWN = frozenset({*FIELDS, KEYSPACE})
 _SHOWN = 10
-"""So many characters are shown on each side of one that cannot be read."""
+"""The number of characters to show on each side of a byte that cannot be decoded."""
 _EXAMPLE = '{"key": "…", "value": …}'
 _SIBLING = frozenset({"value", "value_b64", "ttl_ms"})
 
 
 class BadRecord(ValueError):
-    """What stands there is no record; the message says why."""
+    """The input is not a valid record."""
 
 
 class Number(str):
-    """A number as a file has it: 2.50 stays 2.50."""
+    """A JSON number that keeps its original text, so that 2.50 does not become 2.5."""
 
     __slots__ = ()
 
 
 class Version(NamedTuple):
-    """One value and, where it is to end, its remaining life."""
+    """One value and its remaining TTL, if it has one."""
 
     value: bytes
     ttl_ms: int | None
@@ -46,14 +46,14 @@ class Record(NamedTuple):
     key: bytes
     versions: tuple[Version, ...]
     keyspace: str | None = None
-    """Where it belongs; None: where the command says."""
+    """The record's keyspace. None selects the command's keyspace."""
 
 
 def record_of(given: Mapping[str, object]) -> Record:
-    """Return the record that these fields describe; their names may be in capitals.
+    """Build a record from its fields. Field names are case-insensitive.
 
     Raises:
-        BadRecord: a field is unknown, missing or wrong.
+        BadRecord: A field is unknown, missing or invalid.
     """
     fields = given if given.keys() <= KNOWN else _by_own_names(given)
     key = _data(fields, "key")
@@ -69,7 +69,7 @@ def record_of(given: Mapping[str, object]) -> Record:
 
 
 def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> dict[str, object]:
-    """Return the fields that :func:`record_of` reads as this record; a text that is not kept is written as Base64."""
+    """Return a record's fields, the inverse of :func:`record_of`. Text that fails ``is_kept`` becomes Base64."""
     fields: dict[str, object] = {} if record.keyspace is None else {KEYSPACE: record.keyspace}
     _add(fields, "key", record.key, is_kept)
     several: list[dict[str, object]] = [{} for _ in record.versions] if len(record.versions) > 1 else []
@@ -88,24 +88,24 @@ def record_line(record: Record) -> bytes:
 
 
 def own_name(name: str) -> str:
-    """Return a field's name as it is listed here, which a file may write as ``TTL ms``."""
+    """Normalise a field name, for example from ``TTL ms`` to ``ttl_ms``."""
     return name.strip().lower().replace(" ", "_")
 
 
 def value_of(value: object) -> bytes:
-    """Return a value as it is stored: text as it is, everything else as compact JSON.
+    """Encode a value for storage. A string is stored as it is, and any other type as compact JSON.
 
     Raises:
-        BadRecord: it cannot be stored as UTF-8.
+        BadRecord: The value cannot be encoded as UTF-8.
     """
     return utf8(value if isinstance(value, str) else _compact(value))
 
 
 def key_of(key: object) -> bytes:
-    """Return a key as it is stored.
+    """Encode a key for storage.
 
     Raises:
-        BadRecord: it is empty or no text.
+        BadRecord: The key is empty or is not a string.
     """
     if type(key) is not str or not key:
         raise BadRecord("key must be text of at least one character")
@@ -113,10 +113,10 @@ def key_of(key: object) -> bytes:
 
 
 def bytes_of(encoded: object, name: str) -> bytes:
-    """Return what stands there as Base64.
+    """Decode a Base64 field.
 
     Raises:
-        BadRecord: it is none; the message calls it ``name``.
+        BadRecord: The field is not valid Base64. The message refers to it as ``name``.
     """
     try:
         return b64decode(cast("str", encoded), validate=True)
@@ -160,7 +160,7 @@ def _version(fields: Mapping[str, object]) -> Version:
 
 
 def _data(fields: Mapping[str, object], name: str) -> bytes:
-    """Return a key or value: what stands under its name, or as Base64 under ``name_b64``."""
+    """Return the key or value from the field ``name``, or decode it from the field ``name_b64``."""
     encoded = fields.get(f"{name}_b64")
     if (name in fields) == (encoded is not None):
         raise BadRecord(f"{name} and {name}_b64 exclude each other" if name in fields else f"write {_EXAMPLE}")
@@ -174,7 +174,7 @@ def _data(fields: Mapping[str, object], name: str) -> bytes:
 
 def _life(ttl_ms: object) -> int:
     try:
-        # JSON has one way to write a number, and people have many.
+        # A JSON number has one syntax, but a string may use a locale-specific number format.
         text = ttl_ms if isinstance(ttl_ms, Number) else plain_number(ttl_ms) if isinstance(ttl_ms, str) else ""
         life = Decimal(text)
         if 1 <= life <= MAX_TTL_MS and life == int(life):
@@ -188,7 +188,7 @@ def _life(ttl_ms: object) -> int:
 
 
 def _compact(value: object) -> str:
-    """Return JSON without blanks; numbers keep their text."""
+    """Serialise a value as JSON without whitespace. Numbers keep their original text."""
     if isinstance(value, Number):
         return value
     if isinstance(value, dict):
@@ -200,10 +200,10 @@ def _compact(value: object) -> str:
 
 
 def utf8(text: str) -> bytes:
-    """Return a text's bytes.
+    """Encode text as UTF-8.
 
     Raises:
-        BadRecord: it has none in UTF-8, as with a byte that is no text in the encoding of its file.
+        BadRecord: The text cannot be encoded, for example because the file has a byte that is invalid in its encoding.
     """
     try:
         return text.encode()
@@ -228,4 +228,4 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 decoder = json.JSONDecoder(object_pairs_hook=_object, parse_float=Number, parse_int=Number, parse_constant=Number)
-"""Reads JSON so that numbers keep their text, and nothing is lost to a name that stands there twice."""
+"""A JSON decoder that keeps the original text of numbers and rejects duplicate field names."""

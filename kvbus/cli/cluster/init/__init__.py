@@ -1,1 +1,1 @@
-"""``kvbus init``: the files of a cluster on machines of its own."""
+"""``kvbus init``: generate the files for a cluster that runs on several machines."""

@@ -1,4 +1,4 @@
-"""``kvbus init``: the command, and what it tells to do next."""
+"""The ``kvbus init`` command and the deployment steps that it prints."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def init(
     ],
     insecure: Annotated[bool, typer.Option("--insecure", help="Without keys: plain text, for everybody.")] = False,
 ) -> None:
-    """Write the files of a cluster on several machines, and say what to do with them.
+    """Generate the files for a multi-machine cluster and print the deployment steps.
 
-    Where the folder has the files of a cluster, the machines are new ones for that.
+    If the directory already contains the files of a cluster, the new machines are configured to join that cluster.
     """
     from kvbus.cli.cluster.init.machines import machines
     from kvbus.cli.cluster.init.plan import plan
@@ -44,7 +44,7 @@ def init(
 
 
 def _say_steps(folder: Path, made: Plan) -> None:
-    """Print commands that work as they stand, for people who may log in as root."""
+    """Print deployment commands that a user with root access can run unchanged."""
     from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 

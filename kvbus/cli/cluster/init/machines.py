@@ -1,4 +1,4 @@
-"""The machines of a cluster, as ``kvbus init --members`` names them."""
+"""Parsing and validation of the machine list in ``kvbus init --members``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _HOST = re.compile(r"[A-Za-z0-9_.-]+")
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A node of its own machine. ``host``: a name, or an address as it stands before a port; ``dc`` may be empty."""
+    """A machine that runs one node.
+
+    ``host`` is a host name or an IP address, with brackets around an IPv6 address. ``dc`` may be empty.
+    """
 
     name: str
     host: str
@@ -26,7 +29,7 @@ class Machine:
 
     @property
     def client(self) -> str:
-        """Where clients reach the node."""
+        """The node's client address."""
         return f"tcp://{self.host}:{CLIENT_PORT}"
 
     def member(self) -> dict[str, object]:
@@ -36,11 +39,14 @@ class Machine:
         return {"name": self.name, **place, "client": self.client, "peer": peer, "gossip": gossip}
 
     def own_settings(self, *, joins: bool) -> dict[str, object]:
-        """Return what no other node has; one that ``joins`` says itself where it is."""
+        """Return the settings that are specific to this node.
+
+        A node that ``joins`` is not in ``initial_members``, so its own settings include its data centre and host name.
+        """
         is_named = _ip(self.host) is None
         place = {"dc": self.dc} if self.dc and joins else {}
         reached = {"host": self.host} if is_named and joins else {}
-        # One can listen at an address, and not at a name.
+        # A socket can bind to an IP address, but not to a host name.
         here = "0.0.0.0" if is_named else self.host
         return {
             "node": {"name": self.name, "data_dir": DATA_DIR, **place, **reached},
@@ -54,10 +60,10 @@ class Machine:
 
 
 def machines(text: str) -> list[Machine]:
-    """Read ``NAME=ADDRESS,…``, where a name may have its data centre: ``n1@east=10.0.0.1``.
+    """Parse ``NAME=ADDRESS,…``. A name may include a data centre, as in ``n1@east=10.0.0.1``.
 
     Raises:
-        ConfigError: something is wrong there; the message names the fix.
+        ConfigError: The list is invalid.
     """
     found = [_machine(entry.strip()) for entry in text.split(",") if entry.strip()]
     if not found:
@@ -88,7 +94,7 @@ def _machine(entry: str) -> Machine:
     if address is None and _HOST.fullmatch(host) is None:
         ports = f"{CLIENT_PORT} to {HTTP_PORT}"
         raise ConfigError(f"--members: {host!r} is no address; write it alone, as all nodes take the ports {ports}")
-    # No name ends in a number: this is an address with a slip.
+    # A host name never ends in a number, so this is a mistyped IP address.
     if address is None and host.rpartition(".")[2].isdigit():
         raise ConfigError(f"--members: {host!r} is no address; write one such as 10.0.0.1, or a name")
     if address is not None and ip_address(address).is_unspecified:
@@ -97,7 +103,7 @@ def _machine(entry: str) -> Machine:
 
 
 def _ip(host: str) -> str | None:
-    """Return an IP address as it is usually written, without brackets; None for a name."""
+    """Return the canonical form of an IP address without brackets, or None for a host name."""
     try:
         return str(ip_address(host.strip("[]")))
     except ValueError:
@@ -110,10 +116,10 @@ def _is_loopback(host: str) -> bool:
 
 
 def check_places(found: Sequence[Machine]) -> None:
-    """See that all have a data centre, or none.
+    """Check that either all machines or none of them have a data centre.
 
     Raises:
-        ConfigError: some have.
+        ConfigError: Only some machines have a data centre.
     """
     lost = [each.name for each in found if not each.dc]
     if lost and any(each.dc for each in found):

@@ -1,4 +1,4 @@
-"""What ``kvbus init`` writes: a folder for each machine, for a new cluster or for nodes that join one."""
+"""The output of ``kvbus init``: one directory per machine, for a new cluster or for joining nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,11 @@ _RAFT_GROUPS, _THEIR_NODES = 8, 5
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``shared``: the sections that all ``machines`` have alike; they join the nodes at the addresses ``asked``."""
+    """The files to generate for a set of machines.
+
+    ``shared`` holds the configuration sections that are the same on all ``machines``. ``asked`` holds the addresses of
+    the existing nodes through which the machines join, and is empty for a new cluster.
+    """
 
     machines: Sequence[Machine]
     shared: Mapping[str, object]
@@ -36,15 +40,15 @@ class Plan:
 
     @property
     def has_keys(self) -> bool:
-        """Say whether the nodes look for keys beside their configuration."""
+        """Whether the nodes read credentials from the directory of their configuration file."""
         return _table(self.shared, "security").get("keys") == "."
 
     def write(self, folder: Path) -> None:
-        """Write all files, or none.
+        """Write either all files or none of them.
 
         Raises:
-            ConfigError: something has the name of what is to be written, or the cluster's keys are gone.
-            OSError: a file cannot be written.
+            ConfigError: A target path already exists, or the cluster's credentials are missing.
+            OSError: A file cannot be written.
         """
         makes_keys = self.has_keys and not self.asked
         names = [machine.name for machine in self.machines]
@@ -77,16 +81,16 @@ class Plan:
         (place / CONFIG_FILE).write_text(_HEADING.format(machine.name) + settings, encoding="utf-8")
         (place / UNIT_FILE).write_bytes(files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_bytes())
         if self.has_keys:
-            # Links: whenever the folder is copied to its machine, the newest keys are.
+            # Symbolic links ensure that copying the directory to its machine copies the current credentials.
             for name in (CLUSTER_FILE, CLIENTS_FILE):
                 (place / name).symlink_to(Path("..", KEYS, name))
 
 
 def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
-    """Return what ``folder`` gets: a new cluster, or nodes for the one whose files it holds.
+    """Plan a new cluster, or plan joining nodes if ``folder`` already contains the files of a cluster.
 
     Raises:
-        ConfigError: a file there cannot be read, or the nodes cannot join that cluster.
+        ConfigError: An existing file cannot be read, or the nodes cannot join the existing cluster.
     """
     configs = {path: read_toml(path) for path in sorted(folder.glob(f"*/{CONFIG_FILE}"))}
     if not configs:
@@ -111,7 +115,7 @@ def _first(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapp
 
 
 def _joining(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Machine]) -> Plan:
-    """Plan nodes with the settings that the others have."""
+    """Plan joining nodes that have the same settings as the existing nodes."""
     came_later = [load_config(path, {}) for path, each in configs.items() if "join" in _table(each, "cluster")]
     had = next((each for each in configs.values() if "initial_members" in _table(each, "cluster")), None)
     had = had or next(iter(configs.values()))
@@ -119,14 +123,14 @@ def _joining(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Ma
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
     check_places([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
     names = [machine.name for machine in machines]
-    # A node that has taken the place of a first member is elsewhere, and its own file says where.
+    # A node that replaced an initial member has a different address, which only its own file records.
     clients = {each["name"]: each["client"] for each in members}
     clients |= {member.name: member.client for config in came_later for member in config.members}
     new = {machine.client: machine for machine in machines}
     for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
         if owner not in names and (same := new.get(clients.get(owner, ""))):
             raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own")
-    # The address of a member that was given up may have a new owner.
+    # A new machine may reuse the address of a member that was force-removed.
     asked = [client for name, client in clients.items() if name not in names and client not in new]
     shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}
     return Plan(machines, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)

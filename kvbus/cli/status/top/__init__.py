@@ -1,1 +1,1 @@
-"""``kvbus top``: a cluster's nodes in the terminal, as they are now."""
+"""``kvbus top``: a live view of a cluster's nodes in the terminal."""

@@ -1,4 +1,4 @@
-"""``kvbus top``: ask every node each second, draw, until somebody presses q."""
+"""The ``kvbus top`` command, which polls every node and redraws the screen once per second."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _LOOK_SECONDS = 0.1
 
 
 def top(folder: FolderOption = None, connect: ConnectOption = None) -> None:
-    """Watch the nodes live: operations, latencies, who is down and what is repaired; q ends it."""
+    """Show live throughput, latency, node status and repairs. Press q to quit."""
     with failures_shown(Output.TABLE):
         with connected(folder, connect, DEFAULT_KEYSPACE) as link:
             watch = Watch(str(link.hello["cluster"]), link.members, link.key)
@@ -39,7 +39,7 @@ def top(folder: FolderOption = None, connect: ConnectOption = None) -> None:
 
 
 class Watch:
-    """The cluster as it was told last. Each member is asked by a task of its own, so that none waits for another."""
+    """The live view of a cluster. Each member is polled by its own task, so a slow node delays no other."""
 
     def __init__(self, cluster: str, nodes: Sequence[NodeView], key: str | Path | None) -> None:
         self._cluster = cluster
@@ -50,7 +50,7 @@ class Watch:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Draw until q is pressed; without a terminal draw once."""
+        """Redraw until the user presses q. Draw only once if there is no terminal."""
         from rich.console import Group
         from rich.live import Live
         from rich.text import Text
@@ -61,7 +61,7 @@ class Watch:
             while not all(figures.is_known for figures in self._figures.values()):
                 await asyncio.sleep(_LOOK_SECONDS)
             if not screen.is_terminal:
-                # A rate takes two answers.
+                # Computing a rate requires two samples.
                 await asyncio.sleep(_EVERY_SECONDS + _LOOK_SECONDS)
                 self._follow()
                 screen.print(self._picture())
@@ -79,7 +79,7 @@ class Watch:
 
     @property
     def _nodes(self) -> Sequence[NodeView]:
-        """The members, in the state that most of them say."""
+        """The members, with the status that most nodes report."""
         return agreed(self._newest[1], self._views.values())
 
     def _picture(self) -> RenderableType:
@@ -88,7 +88,7 @@ class Watch:
         return frame(self._cluster, self._nodes, self._figures, self._views, self._newest[2])
 
     def _follow(self) -> None:
-        """Ask those who have joined, and those who have left no more."""
+        """Start polling the members that have joined, and stop polling those that have left."""
         names = {node.name for node in self._nodes}
         for name in self._tasks.keys() - names:
             self._tasks.pop(name).cancel()
@@ -101,7 +101,7 @@ class Watch:
                 self._tasks[node.name] = asyncio.create_task(self._ask(target))
 
     async def _ask(self, target: Target) -> None:
-        """Ask one node for its figures and how it sees the others, for ever."""
+        """Poll one node for its statistics and its view of the members until the task is cancelled."""
         from kvbus.errors import ClientError
 
         name = target.member.name
@@ -131,7 +131,7 @@ def _client(target: Target) -> AsyncClient:
 
 @contextmanager
 def _q_pressed() -> Generator[asyncio.Event]:
-    """Give an event that is set when q is pressed: without Enter, where standard input is a terminal."""
+    """Yield an event that is set when the user presses q, without Enter. This requires a terminal."""
     ended = asyncio.Event()
     if not sys.stdin.isatty():
         yield ended

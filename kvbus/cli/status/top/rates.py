@@ -1,4 +1,4 @@
-"""What a node has told of late: its ``stats`` of the last seconds, and how fast they grow."""
+"""A sliding window of one node's ``stats``, from which rates and latencies are computed."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections import deque
 from collections.abc import Mapping
 
 WINDOW_SECONDS = 10.0
-"""For how long a repair that has ended is still shown."""
+"""The length of the window. A finished repair remains on the screen for this long."""
 _RATE_SECONDS = 3.0
 _WITHIN = re.compile(r"answered_within_(\d+)us")
 
 
 class Figures:
-    """One node's figures. ``is_known`` says whether it has answered, or has failed to."""
+    """The recent statistics of one node. ``is_known`` is true after the first poll has succeeded or failed."""
 
     def __init__(self) -> None:
         self.is_known = False
@@ -21,41 +21,41 @@ class Figures:
 
     @property
     def stats(self) -> Mapping[str, int]:
-        """What the node said last; empty while it does not answer."""
+        """The latest sample, which is empty while the node does not respond."""
         return self._samples[-1][1] if self._samples else {}
 
     def tell(self, now: float, stats: Mapping[str, int]) -> None:
-        """Take an answer; ``now`` is in seconds by a clock that does not jump."""
+        """Add a sample. ``now`` is a monotonic time in seconds."""
         self.is_known = True
         if stats.get("answered_total", 0) < self.stats.get("answered_total", 0):
-            # The node was started again, and counts from 0.
+            # The node has restarted, which reset its counters.
             self._samples.clear()
         self._samples.append((now, stats))
         while self._samples[0][0] < now - WINDOW_SECONDS:
             self._samples.popleft()
 
     def miss(self) -> None:
-        """Take it that the node does not answer."""
+        """Record that the node did not respond."""
         self.is_known = True
         self._samples.clear()
 
     def had(self, name: str) -> bool:
-        """Say whether the node has told of ``name`` more than 0 of late."""
+        """Return whether the statistic ``name`` is non-zero in any sample of the window."""
         return any(stats.get(name) for _, stats in self._samples)
 
     def grown(self, name: str, seconds: float = WINDOW_SECONDS) -> int:
-        """Return by how much a counter has grown in the last ``seconds``."""
+        """Return the increase of a counter during the last ``seconds``."""
         return self.stats.get(name, 0) - self._before(seconds)[1].get(name, 0)
 
     def per_second(self, name: str) -> float | None:
-        """Return how much a counter grows a second; None where the node does not have it, or answered only once."""
+        """Return a counter's rate per second, or None if the node lacks the counter or there is only one sample."""
         begun, before = self._before(_RATE_SECONDS)
         if name not in before or begun == self._samples[-1][0]:
             return None
         return self.grown(name, _RATE_SECONDS) / (self._samples[-1][0] - begun)
 
     def latency_ms(self, share: float) -> float | None:
-        """Return within how many ms that share of the operations was answered of late, as Prometheus estimates it."""
+        """Estimate the recent latency quantile ``share`` in milliseconds, with the method that Prometheus uses."""
         rank = share * self.grown("answered_total", _RATE_SECONDS)
         if not rank:
             return None
@@ -69,7 +69,7 @@ class Figures:
         return lower / 1000
 
     def _before(self, seconds: float) -> tuple[float, Mapping[str, int]]:
-        """Return the oldest sample that is no older than ``seconds`` before the last one."""
+        """Return the oldest sample that is at most ``seconds`` older than the latest sample."""
         if not self._samples:
             return 0.0, {}
         begin = self._samples[-1][0] - seconds

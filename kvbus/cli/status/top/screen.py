@@ -1,4 +1,4 @@
-"""One picture of a cluster: in words what is wrong and what is being repaired, and a row for each node."""
+"""Rendering of one ``kvbus top`` frame: notes about problems and repairs, followed by one row per node."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ def frame(
     views: Mapping[str, Sequence[NodeView]] | None = None,
     progress: Progress = NOTHING_MOVES,
 ) -> RenderableType:
-    """Draw the ``nodes`` as most of them see them, with each one's own ``figures`` and view of the others.
+    """Render one frame.
 
-    ``progress`` is that of the data that move to other nodes.
+    ``nodes`` is the majority view of the members. ``figures`` and ``views`` hold each node's statistics and its view of
+    the other members. ``progress`` is the progress of rebalancing.
     """
     states = {node.name: _state(node, figures[node.name]) for node in nodes}
     up = sum(node.status == "up" and bool(figures[node.name].stats) for node in nodes)
@@ -47,7 +48,7 @@ def frame(
         table.add_row(
             Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(told, node.is_witness)
         )
-    # What matters most stands where a low terminal does not cut it off.
+    # The notes come first, so that a short terminal does not hide them.
     notes = [*_cut_links(nodes, views or {}), *_notes(nodes, figures)]
     if said := progress.text(
         [node.name for node in nodes if node.is_leaving], [each.stats for each in figures.values()]
@@ -80,13 +81,13 @@ def _cells(told: Figures, is_witness: bool) -> list[str]:
 
 
 def _cut_links(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> list[RenderableType]:
-    """Name links that are down between nodes that are up: of others there is more to say."""
+    """Describe the lost links between nodes that are up. Other nodes are already reported as unavailable."""
     lost = lost_links({node.name: views[node.name] for node in nodes if node.status == "up" and node.name in views})
     return [Text(f"{name} has no link to {names(others)}.", _BUSY) for name, others in lost.items()]
 
 
 def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[RenderableType]:
-    """Say which nodes are away, what waits for them, and who is being repaired."""
+    """Describe unavailable nodes, high disk usage, pending hints and repairs."""
     notes: list[RenderableType] = []
     repaired: list[str] = []
     for node in nodes:
