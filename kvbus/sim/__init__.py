@@ -1,1 +1,1 @@
-"""Whole nodes, unchanged, in virtual time: one thread, no socket, no clock, and everything follows from the seed."""
+"""Deterministic simulation: unmodified nodes run on one thread in virtual time, and a seed reproduces each run."""

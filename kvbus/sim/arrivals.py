@@ -1,4 +1,4 @@
-"""What has come for a node's process and waits for its next turn."""
+"""The input buffer of a simulated process, which holds events until its next tick."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvbus.wire.client_requests import Intake
 
 
 class Arrivals:
-    """The parts of a tick to be: ``gossip`` alone is no reason for a turn, and ``has_left`` stays once it is set."""
+    """The input for the next tick. ``gossip`` alone does not trigger a tick, and ``has_left`` is never reset."""
 
     def __init__(self, intake: Intake) -> None:
         self._intake = intake
@@ -29,13 +29,13 @@ class Arrivals:
         return bool(self.links or self.reached_by or self.fences or self.frames or self._has_requests or self.jobs)
 
     def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
-        """Take requests that a client sent together."""
+        """Buffer a batch of requests from one client."""
         for body in bodies:
             self._intake.add(ClientOrigin(routing_id, False), body)
         self._has_requests = True
 
     def hand_over(self, tick: Tick) -> list[Call]:
-        """Move everything into ``tick``; return the requests that are refused at once."""
+        """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
         tick.links, tick.frames, tick.fences = self.links, self.frames, self.fences
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
         tick.is_filling, tick.has_left, tick.reached_by = self.is_filling, self.has_left, self.reached_by

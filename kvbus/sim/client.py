@@ -1,4 +1,4 @@
-"""A client in virtual time: the client machine, unchanged, on simulated connections."""
+"""Simulated clients, which run the unmodified client state machine over simulated connections."""
 
 from __future__ import annotations
 
@@ -18,21 +18,22 @@ from kvbus.sim.timeline import Timeline
 
 
 class Port(Protocol):
-    """The nodes as a client's shell sees them."""
+    """The interface through which a simulated client reaches the nodes."""
 
     def index_of(self, address: str) -> int:
-        """Return the node's end in the network."""
+        """Return the network endpoint of the node at ``address``."""
         ...
 
     def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
-        """Hand one request to the node; replies come to :meth:`ClientShell.take_reply` with the same ``life``."""
+        """Deliver one request to a node. The reply goes to :meth:`ClientShell.take_reply` with the same ``life``."""
         ...
 
 
 class ClientShell:
-    """One client: what the socket shells do, without sockets.
+    """The simulated transport of one client, which replaces the socket layer of the real clients.
 
-    ``end`` is its number in the network, ``beside`` the node whose cuts it shares (None: it is never cut off).
+    ``end`` is the client's network endpoint. The client is on the same side of every network partition as the node
+    ``beside``. If ``beside`` is None, network partitions do not affect the client.
     """
 
     def __init__(
@@ -59,18 +60,18 @@ class ClientShell:
         self._follow()
 
     def submit(self, operation: Operation) -> None:
-        """Take an operation; what is submitted at one instant shares frames."""
+        """Submit an operation. Operations that are submitted at the same instant are batched into shared frames."""
         self.machine.submit(operation)
         self._plan()
 
     def take_reply(self, address: str, life: int, body: bytes) -> None:
-        """Send a node's reply on its way to this client, over the connection that brought the request or not at all."""
+        """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
         connection = self._connections.get(address)
         if connection is not None and connection.lives == life:
             self._network.send(connection, False, partial(self._received, address, body))
 
     def look_up_again(self, address: str) -> None:
-        """Connect to whoever has the address by now."""
+        """Resolve ``address`` again and reconnect, because another node may have taken it over."""
         if address in self._connections:
             self._network.disconnect(self._connections.pop(address))
             self._link_changed(address, False)
@@ -78,7 +79,7 @@ class ClientShell:
             self._follow()
 
     def close(self) -> None:
-        """Settle what is open and give the connections up."""
+        """Complete the operations in flight and close all connections."""
         self.machine.close()
         for connection in self._connections.values():
             self._network.disconnect(connection)
@@ -135,7 +136,16 @@ class ClientShell:
 
 
 class SimClient(BlockingOperations):
-    """The blocking client of a simulated world: each call lets virtual time pass until its reply."""
+    """The blocking client of a simulated cluster. Each call advances virtual time until its reply arrives.
+
+    Use :meth:`kvbus.sim.world.World.client` to create one.
+
+    Args:
+        shell: The simulated transport.
+        pass_time: Advances virtual time until the given predicate is true.
+        keyspace: The default keyspace.
+        deadline_ms: The default timeout of a request, in milliseconds.
+    """
 
     def __init__(
         self,

@@ -1,17 +1,19 @@
-"""One node's clocks in virtual time: they start anywhere, run fast or slow, and the wall clock jumps."""
+"""The simulated clocks of one node, with an arbitrary origin, drift and wall-clock jumps."""
 
 from __future__ import annotations
 
 from kvbus.sim.timeline import Timeline
 
 WALL_EPOCH_MS = 1_770_000_000_000
-"""What a right wall clock shows when the world begins: ms since 1970."""
+"""The correct wall-clock time at the start of a simulation, in milliseconds since the Unix epoch."""
 
 
 class NodeClock:
-    """What a node reads. ``begins_at`` is its monotonic clock at the world's beginning, in seconds.
+    """The monotonic clock and the wall clock of one node.
 
-    ``rate`` is how many of its seconds pass in one of the world's.
+    Args:
+        timeline: The virtual time of the simulation.
+        begins_at: The reading of the monotonic clock at the start of the simulation, in seconds.
     """
 
     def __init__(self, timeline: Timeline, begins_at: float = 0.0) -> None:
@@ -26,7 +28,7 @@ class NodeClock:
         return self._shown + (self._timeline.now - self._since) * self._rate
 
     def wall_ms(self) -> int:
-        """Return the wall clock, in ms since 1970."""
+        """Return the wall clock, in milliseconds since the Unix epoch."""
         return self.read()[1]
 
     def read(self) -> tuple[float, int]:
@@ -35,19 +37,19 @@ class NodeClock:
         return shown, int(shown * 1000 + self._wall_ahead_ms)
 
     def instant_of(self, shown: float) -> float:
-        """Return the world's time at which the monotonic clock shows ``shown``."""
+        """Return the virtual time at which the monotonic clock will read ``shown``."""
         return self._since + (shown - self._shown) / self._rate
 
     def reboot(self, begins_at: float) -> None:
-        """Let the monotonic clock begin anew at ``begins_at``, as a machine's does; the wall clock goes on."""
+        """Reset the monotonic clock to ``begins_at``, as a reboot does. The wall clock is not affected."""
         self._wall_ahead_ms += (self.monotonic() - begins_at) * 1000
         self._shown, self._since = begins_at, self._timeline.now
 
     def run_at(self, rate: float) -> None:
-        """Run at another rate from now on; the monotonic clock never jumps."""
+        """Set the number of clock seconds per virtual second from now on. The monotonic clock does not jump."""
         self._shown, self._since = self.monotonic(), self._timeline.now
         self._rate = rate
 
     def jump_ms(self, by_ms: int) -> None:
-        """Set the wall clock forward, or back where ``by_ms`` is negative."""
+        """Move the wall clock forwards, or backwards if ``by_ms`` is negative."""
         self._wall_ahead_ms += by_ms

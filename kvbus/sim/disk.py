@@ -1,4 +1,4 @@
-"""A disk in memory that knows what is synced: it fills up, fails and crashes on demand, and a crash clones it."""
+"""An in-memory disk that tracks fsyncs and simulates full disks, I/O errors and crashes."""
 
 from __future__ import annotations
 
@@ -16,20 +16,25 @@ _FULL, _FAILED = "No space left on device", "Input/output error"
 
 
 class PowerCut(BaseException):
-    """Raised by an ``on_step`` that ends the process in the middle of an operation."""
+    """Raised by an ``on_step`` callback to crash the process in the middle of a disk operation."""
 
 
 class MemoryDisk:
-    """A :class:`~kvbus.ports.disk.Disk` in memory.
+    """An in-memory implementation of :class:`~kvbus.ports.disk.Disk`.
 
-    ``capacity_bytes``, ``fail_sync`` and ``fail_write`` make it full or failing; ``on_step`` is called after every
-    change, which is where a test takes crash images. A name that was created or removed is durable once its folder was
-    synced; until then a power cut may leave either state.
+    The creation or removal of a file is durable once its directory has been synced. Until then, a power failure may
+    leave either state.
+
+    Attributes:
+        capacity_bytes: The size at which the disk is full. None means unlimited.
+        fail_sync: Whether fsyncs fail.
+        fail_write: Whether writes fail.
+        on_step: Called after every change, so that a test can take crash images.
     """
 
     def __init__(self) -> None:
         self.files: dict[str, MemoryFile] = {}
-        # What the directory on the platter says; a file that has another name there has both after a power cut.
+        # The durable directory entries. A renamed file may have both its old and its new name after a power failure.
         self._durable_files: dict[str, MemoryFile] = {}
         self.capacity_bytes: int | None = None
         self.stamped = ""
@@ -40,11 +45,11 @@ class MemoryDisk:
         self.on_step: Callable[[], None] = lambda: None
 
     def stamp(self) -> str:
-        """Return what a test says; a crash leaves it as it is."""
+        """Return the stamp that the test has set in ``stamped``. A crash preserves it."""
         return self.stamped
 
     def restamp(self) -> str:
-        """Leave the stamp as a test has said it."""
+        """Return the stamp that the test has set, without changing it."""
         return self.stamped
 
     def list(self, folder: str = "") -> list[str]:
@@ -55,7 +60,7 @@ class MemoryDisk:
         )
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
-        """Return ``size`` bytes of the file from ``offset`` on; -1 means all of them."""
+        """Read ``size`` bytes at ``offset``. A size of -1 reads to the end of the file."""
         file = self._found(path)
         return file.read(path, offset, len(file.data) if size < 0 else size)
 
@@ -73,7 +78,7 @@ class MemoryDisk:
         return file
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
-        """Let zeros stand in the file and call it ``target``."""
+        """Overwrite the file with zeros and rename it to ``target``."""
         self.check(self.fail_write)
         file = self._found(path)
         self.files.pop(BLANK_NAME, None)
@@ -99,7 +104,7 @@ class MemoryDisk:
         return file
 
     def replace(self, path: str, data: bytes) -> None:
-        """Put ``data`` at ``path`` in one durable step."""
+        """Atomically and durably replace the contents of ``path`` with ``data``."""
         self.check(self.fail_write or self.fail_sync)
         kept = self.room_for(len(data))
         temporary = self.files[path + ".tmp"] = MemoryFile(self, 0)
@@ -114,18 +119,18 @@ class MemoryDisk:
         self._make_names_durable(path, path + ".tmp")
 
     def sync(self, path: str) -> None:
-        """Make all that the file holds durable, whoever wrote it."""
+        """Fsync the file, including data that another process wrote."""
         self._found(path).sync()
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make the names in ``folder`` durable."""
+        """Make the directory entries of ``folder`` durable."""
         self.check(self.fail_sync)
         prefix = f"{folder}/" if folder else ""
         names = [path for path in {**self.files, **self._durable_files} if path.startswith(prefix)]
         self._make_names_durable(*(path for path in names if "/" not in path[len(prefix) :]))
 
     def remove(self, path: str) -> None:
-        """Remove the file; a part of it goes first."""
+        """Truncate the file to half its size and then remove it, so that a crash can interrupt the removal."""
         self.check(self.fail_write)
         file = self._found(path)
         if sum(other is file for other in self.files.values()) == 1:
@@ -135,19 +140,22 @@ class MemoryDisk:
         self.on_step()
 
     def check(self, fails: bool) -> None:
-        """Fail as a broken disk does, if ``fails``."""
+        """Raise an I/O error if ``fails`` is true."""
         if fails:
             raise OSError(EIO, _FAILED)
 
     def room_for(self, size: int) -> int:
-        """Return how many of ``size`` more bytes fit."""
+        """Return how many of ``size`` additional bytes fit on the disk."""
         if self.capacity_bytes is None:
             return size
         used = sum(len(file.data) for file in self.files.values())
         return max(min(size, self.capacity_bytes - used), 0)
 
     def crash(self, rng: Random) -> MemoryDisk:
-        """Return what a power cut may leave: synced bytes and names stand, of the rest anything."""
+        """Return a random disk image after a power failure.
+
+        Only synced data and directory entries are sure to survive.
+        """
         names = {**self._durable_files, **self.files}
         kept: dict[str, MemoryFile] = {}
         for path in names:
@@ -158,7 +166,9 @@ class MemoryDisk:
         return self._clone({path: file.crash(rng) for path, file in kept.items()})
 
     def images(self) -> Iterator[MemoryDisk]:
-        """Yield what a power cut may leave, file by file as :meth:`MemoryFile.remains`, in every mixture."""
+        """Yield the disk images after a power failure, in every combination of each file's
+        :meth:`MemoryFile.remains`.
+        """
         choices: list[list[tuple[str, bytes | None]]] = []
         for path in {**self._durable_files, **self.files}:
             before, now = self._durable_files.get(path), self.files.get(path)
@@ -169,7 +179,7 @@ class MemoryDisk:
             yield self._clone({path: left for path, left in mixture if left is not None})
 
     def break_off(self, steps: int, act: Callable[[], object]) -> bool:
-        """Let a process that ends ``act`` until the disk has changed ``steps`` times; say whether that stopped it."""
+        """Run ``act`` and crash it after ``steps`` disk changes. Return whether the crash interrupted it."""
         left = steps
 
         def count_down() -> None:
@@ -186,7 +196,7 @@ class MemoryDisk:
         return steps > 0 and left <= 0
 
     def kill(self) -> MemoryDisk:
-        """Return what the end of the process leaves: every write stands, but what was not synced is not yet safe."""
+        """Return the disk image after a process crash. All writes survive, but unsynced data are still not durable."""
         image = self._clone({path: bytes(file.data) for path, file in self.files.items()})
         for path, file in self.files.items():
             image.files[path].synced = file.synced

@@ -1,4 +1,4 @@
-"""One file of a disk in memory, and what a power cut may leave of it."""
+"""The files of the in-memory disk, and their possible contents after a power failure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SECTOR_BYTES = 512
 
 
 class Platter(Protocol):
-    """The disk that a file lies on."""
+    """The interface that a file needs from its disk."""
 
     fail_sync: bool
     fail_write: bool
@@ -21,29 +21,30 @@ class Platter(Protocol):
     writes: int
 
     def on_step(self) -> None:
-        """Be told of a change."""
+        """Report that the disk has changed."""
         ...
 
     def check(self, fails: bool) -> None:
-        """Fail as a broken disk does, if ``fails``."""
+        """Raise an I/O error if ``fails`` is true."""
         ...
 
     def room_for(self, size: int) -> int:
-        """Return how many of ``size`` more bytes fit."""
+        """Return how many of ``size`` additional bytes fit on the disk."""
         ...
 
 
 class MemoryFile:
-    """A :class:`~kvbus.ports.disk.AppendFile` in memory; bytes after ``synced`` may not survive a power cut.
+    """An in-memory implementation of :class:`~kvbus.ports.disk.AppendFile`.
 
-    No read of the bytes ``unreadable`` succeeds.
+    Bytes after the offset ``synced`` may be lost in a power failure. Reads that overlap the range ``unreadable`` fail.
     """
 
     def __init__(self, disk: Platter, fill_step_bytes: int) -> None:
         self._disk = disk
         self._fill_step_bytes = fill_step_bytes
         self.data = bytearray()
-        # What zeros that are not synced have replaced, and how many there were when the file was taken into use again.
+        # The old contents while zeroing is not yet synced, and the number of zeros that the file held when it was
+        # reused.
         self._overwritten = b""
         self._blank_bytes = 0
         self.synced = 0
@@ -55,7 +56,7 @@ class MemoryFile:
         return len(self.data)
 
     def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end, or as much as fits."""
+        """Append ``data``. If the disk is full, append the part that fits and raise ENOSPC."""
         self._disk.check(self._disk.fail_write)
         kept = self._disk.room_for(len(data))
         self.data += data[:kept]
@@ -65,7 +66,7 @@ class MemoryFile:
             raise OSError(ENOSPC, "No space left on device")
 
     def begin_sync(self) -> None:
-        """Fail as a sync does, or do nothing: a power cut may leave any of the bytes that are not synced."""
+        """Fail if fsyncs fail. Otherwise do nothing, because any unsynced byte may already survive a power failure."""
         self._disk.check(self._disk.fail_sync)
 
     def sync(self) -> None:
@@ -76,24 +77,24 @@ class MemoryFile:
         self._disk.on_step()
 
     def cut_back(self, offset: int) -> None:
-        """Drop what lies after ``offset``, durably."""
+        """Durably truncate the file at ``offset``."""
         self._disk.check(self._disk.fail_sync)
         del self.data[offset:]
         self.synced = offset
         self._disk.on_step()
 
     def shorten(self, size_bytes: int) -> None:
-        """Drop what lies after ``size_bytes``, on the platter as well."""
+        """Truncate the file to ``size_bytes``, even if the removed bytes were synced."""
         del self.data[size_bytes:]
         self.synced = min(self.synced, size_bytes)
 
     def blank(self, size_bytes: int) -> None:
-        """Overwrite it with zeros, durably: a crash before the sync finds some of its sectors as they were."""
+        """Durably overwrite the file with zeros. After a crash before the fsync, some sectors keep their old data."""
         del self.data[size_bytes:]
         self._disk.check(self._disk.fail_write or self._disk.fail_sync)
         self._overwritten = bytes(self.data)
         self.data[:] = bytes(len(self.data))
-        # A disk has other sectors for what it cannot read, once they are written.
+        # A real disk remaps unreadable sectors when they are written.
         self.unreadable = range(0)
         self.synced = 0
         self._disk.on_step()
@@ -101,7 +102,7 @@ class MemoryFile:
         self.sync()
 
     def begin(self, fill_step_bytes: int) -> None:
-        """Append from the first byte on; the zeros that it holds are fill."""
+        """Reuse the file from offset 0. Its existing zeros count as preallocated space."""
         self._fill_step_bytes = fill_step_bytes
         self._blank_bytes = len(self.data)
         self.data.clear()
@@ -111,7 +112,7 @@ class MemoryFile:
         """Release the file without syncing."""
 
     def copy_to(self, disk: Platter) -> MemoryFile:
-        """Return the same file on another disk."""
+        """Return a copy of the file that belongs to ``disk``."""
         copy = MemoryFile(disk, self._fill_step_bytes)
         copy.data[:] = self.data
         copy.synced = self.synced
@@ -119,7 +120,7 @@ class MemoryFile:
         return copy
 
     def read(self, path: str, offset: int, size: int) -> bytes:
-        """Return ``size`` bytes from ``offset`` on, fewer at the end; ``path`` is for the error."""
+        """Read up to ``size`` bytes at ``offset``. ``path`` is used only in error messages."""
         found = bytes(self.data[offset : offset + size])
         bad = self.unreadable
         if found and offset < bad.stop and bad.start < offset + len(found):
@@ -127,7 +128,7 @@ class MemoryFile:
         return found
 
     def crash(self, rng: Random) -> bytes:
-        """Return one of the contents that a power cut may leave."""
+        """Return random contents that the file could have after a power failure."""
         if self._overwritten:
             return self._half_blank(rng)
         synced, unsynced = bytes(self.data[: self.synced]), bytes(self.data[self.synced :])
@@ -142,13 +143,13 @@ class MemoryFile:
             unsynced = self._some_sectors(rng, unsynced)
         fill = rng.choice((0, self._fill_step_bytes and rng.randint(0, 5000)))
         if outcome == "torn" and (fill or self._blank_bytes > len(synced) + len(unsynced)):
-            # Zeros that were there are overwritten by whole sectors.
+            # Preallocated zeros are overwritten in whole sectors.
             whole = (len(synced) + len(unsynced)) // _SECTOR_BYTES * _SECTOR_BYTES
             unsynced = unsynced[: max(0, whole - len(synced))]
         return synced + unsynced + bytes(max(fill, self._blank_bytes - len(synced) - len(unsynced)))
 
     def remains(self) -> Iterator[bytes]:
-        """Yield the contents that a power cut may leave: torn at every byte, zeroed, or with one sector missing."""
+        """Yield the possible contents after a power failure: torn at each byte, zeroed, or with one sector missing."""
         if self._overwritten:
             yield self._overwritten
         synced, unsynced = bytes(self.data[: self.synced]), bytes(self.data[self.synced :])
@@ -185,7 +186,7 @@ class MemoryReadFile:
         self.size = len(file.data)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return ``size`` bytes from ``offset`` on, fewer at the file's end."""
+        """Read up to ``size`` bytes at ``offset``."""
         return self._file.read(self._path, offset, size)
 
     def close(self) -> None:

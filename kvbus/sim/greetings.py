@@ -1,4 +1,4 @@
-"""The handshakes of a world's processes: each new connection begins with one, as between the real peer ports."""
+"""The simulated peer handshake, which opens every connection between nodes, as it does in a real cluster."""
 
 from __future__ import annotations
 
@@ -11,17 +11,21 @@ from kvbus.wire.peer_frames import Hello
 
 
 class Greetings:
-    """``processes`` are those of the world by short id; ``tell`` takes a node's name and what happened there."""
+    """Performs handshakes between ``processes``, which are keyed by node index. ``tell`` logs a node's event."""
 
     def __init__(self, processes: Mapping[int, Process], tell: Callable[[str, str], object]) -> None:
         self._processes = processes
         self._tell = tell
 
     def greet(self, near: NodeIndex, far: NodeIndex) -> bool:
-        """Say near's hello to far, as the peer ports do, and far's welcome to near; a refused one is tried again."""
+        """Exchange near's hello and far's welcome, and return whether both were accepted.
+
+        The network retries if not.
+        """
         greeter, greeted = self._processes[near], self._processes[far]
         if near >= len(greeted.topology.members) and greeter.config.name in greeted.topology.index:
-            # A real node takes it for the earlier member of that name, and ends the link at its first frame.
+            # A real node would mistake the sender for an earlier member of the same name and close the link at its
+            # first frame.
             return False
         hello = greeter.assembly.handshake.hello_to(greeted.config.name)
         refusal = self._judged(greeted, hello, "hello")
@@ -43,7 +47,7 @@ class Greetings:
         return True
 
     def _judged(self, judge: Process, hello: Hello, kind: str) -> Refusal | None:
-        """Have a process judge what another one says, and remember that one."""
+        """Let ``judge`` validate a peer's hello, and persist the peer's identity if it has changed."""
         handshake = judge.assembly.handshake
         before = handshake.known.get(hello.name)
         refusal = handshake.judge(hello)

@@ -1,14 +1,17 @@
-"""The network of a world: connections between ends, and everything that may go wrong with them.
+"""The simulated network: connections between endpoints, and their faults.
 
-A connection behaves as ZeroMQ over TCP does. While it is up, messages arrive in order, each at most once. While a way
-between its ends is cut, or one end is paused, nothing arrives; heartbeats are missed, and after ``SILENCE_SECONDS`` the
-connection is lost with all that was under way. If the cut ends before, what was held arrives late, as TCP repeats it.
-A process that is killed says goodbye through its kernel; a machine that loses power does not. The near end of a lost
-connection tries again as long as both ends are there.
+A connection behaves like ZeroMQ over TCP. While it is up, messages arrive in order and at most once. Messages are held
+while a network partition blocks their direction. During a network partition or while an endpoint is paused, heartbeats
+are missed. After ``SILENCE_SECONDS``, the connection is then lost together with all messages in flight. If the network
+heals earlier, the held messages arrive late, as after a TCP retransmission.
 
-On top of that a way may be given *rules* that are worse than any TCP: loss, duplicates, messages that overtake.
+When a process is killed, its kernel closes its connections. When a machine loses power, its peers are not notified. The
+initiator of a lost connection keeps reconnecting while both endpoints exist.
 
-Ends are numbers; a client's end may be *seated* beside a node and is then cut off from others as that node is.
+*Rules* add faults that TCP would hide: lost, duplicated and reordered messages.
+
+Endpoints are integers, and a *way* is a directed pair of endpoints. A client can be *seated* beside a node, which puts
+it on that node's side of every network partition.
 """
 
 from __future__ import annotations
@@ -25,22 +28,28 @@ Way = tuple[int, int]
 Payload = TypeVar("Payload")
 
 SILENCE_SECONDS = 1.5
-"""How long nothing is heard before a connection counts as lost, as the heartbeats of the real sockets have it."""
+"""The heartbeat timeout after which a connection is lost. It matches the real sockets."""
 _SILENCE_JITTER_SECONDS = 0.5
 _GOODBYE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
 _REPEAT_SECONDS = (0.2, 0.7)
 _AGAIN_SECONDS = (0.01, 2.0)
-"""A doubled message comes again at once, or after others that answered it."""
+"""The maximum delays of a duplicate, which arrives either immediately or after the replies to the original."""
 _DELAY_SECONDS = 0.0002
 _DELAY_SPREAD_SECONDS = 0.0018
 
 
 @dataclass(frozen=True, slots=True)
 class BadLine:
-    """What happens to the messages of one way. Chances are 0 to 1; ``delay`` and ``jitter`` are seconds.
+    """The faults of a link in one direction.
 
-    ``clog`` holds all of them until the network is healed, while heartbeats go on.
+    Attributes:
+        loss: The probability that a message is dropped, from 0 to 1.
+        duplicate: The probability that a message is delivered twice.
+        overtake: The probability that later messages may overtake a message.
+        delay: The additional latency, in seconds.
+        jitter: The maximum random latency on top of ``delay``, in seconds.
+        clog: Whether to hold all messages until the network is healed. Heartbeats still pass.
     """
 
     loss: float = 0.0
@@ -52,7 +61,7 @@ class BadLine:
 
 
 class Connection:
-    """One connection, opened by ``near`` to ``far``; made by :meth:`Network.connect`."""
+    """A connection from the initiator ``near`` to ``far``. :meth:`Network.connect` creates it."""
 
     __slots__ = (
         "far",
@@ -73,7 +82,8 @@ class Connection:
         self.far = far
         self.greet = greet
         self.on_change = on_change
-        # is_up: the near end may send. life: what was sent in it still arrives, also after the sender's end.
+        # ``is_up`` means that the initiator may send. ``life`` identifies the current session, whose messages still
+        # arrive after their sender has exited.
         self.is_up = False
         self.life: object | None = None
         self.lives = 0
@@ -84,7 +94,7 @@ class Connection:
 
 
 class Network:
-    """All connections of a world. ``lost_messages`` counts what never arrived."""
+    """All connections of a simulated cluster. ``lost_messages`` counts the messages that were dropped."""
 
     def __init__(self, timeline: Timeline, rng: Random) -> None:
         self._timeline = timeline
@@ -101,32 +111,32 @@ class Network:
     def connect(
         self, near: int, far: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
     ) -> Connection:
-        """Keep a connection from ``near`` to ``far``.
+        """Open a connection from ``near`` to ``far`` that reconnects automatically.
 
-        ``greet`` is called when it is made and says whether the far end accepts it; ``on_change`` tells the near end
-        that it came (True) or was lost.
+        ``greet`` is called on each attempt and returns whether the far endpoint accepts the connection. ``on_change``
+        is called with True when the connection is established and with False when it is lost.
         """
         connection = self._connections[near, far] = Connection(near, far, greet, on_change)
         self._consider(connection)
         return connection
 
     def disconnect(self, connection: Connection) -> None:
-        """Give a connection up; nothing arrives on it any more."""
+        """Close a connection permanently and drop its messages in flight."""
         connection.is_up, connection.life = False, None
         self._connections.pop((connection.near, connection.far), None)
 
     def separate(self, ways: Iterable[Way], seconds: float) -> None:
-        """Have messages along ``ways`` take so much longer for good: their ends are far apart."""
+        """Add a permanent latency of ``seconds`` to ``ways``, to model the distance between their endpoints."""
         self._distances.update(dict.fromkeys(ways, seconds))
 
     def seat(self, end: int, beside: int | None) -> None:
-        """Let ``end`` share the cuts of the node ``beside``; an end of its own is never cut off."""
+        """Put ``end`` on the same side of network partitions as the node ``beside``. None exempts it from them."""
         self._seats[end] = beside
 
     def send(self, connection: Connection, forth: bool, arrive: Callable[[], object]) -> bool:
-        """Send one message, from the near end (``forth``) or to it; False when the connection is not up.
+        """Send a message from the near endpoint if ``forth`` is true, and otherwise to it.
 
-        Nothing tells whether it arrives.
+        Return False if the connection is down. True does not guarantee delivery.
         """
         if not connection.is_up:
             return False
@@ -144,7 +154,10 @@ class Network:
         return True
 
     def appear(self, end: int) -> None:
-        """Let the process at ``end`` be there: connections to it are made anew, and nothing old reaches it."""
+        """Register a new process at ``end``.
+
+        Its incoming connections are re-established, and old messages are dropped.
+        """
         self._present[end] = None
         for connection in self._of(end):
             if connection.far == end:
@@ -154,7 +167,7 @@ class Network:
             self._consider(connection)
 
     def vanish(self, end: int, *, says_goodbye: bool) -> None:
-        """Take the process at ``end`` away; without a goodbye only silence tells."""
+        """Remove the process at ``end``. Without ``says_goodbye``, its peers notice only through missed heartbeats."""
         self._present.pop(end, None)
         self._paused.pop(end, None)
         for connection in self._of(end):
@@ -167,31 +180,31 @@ class Network:
                     self._fall_silent(connection)
 
     def pause(self, end: int) -> None:
-        """Stop the process at ``end`` without ending it."""
+        """Mark the process at ``end`` as paused, so that it misses heartbeats."""
         self._paused[end] = None
         for connection in self._of(end):
             self._fall_silent(connection)
 
     def resume(self, end: int) -> None:
-        """Let a paused process go on."""
+        """Mark the process at ``end`` as running again."""
         self._paused.pop(end, None)
         self._mend(self._of(end))
 
     def cut(self, ways: Iterable[Way]) -> None:
-        """Cut ways: what is sent along them does not arrive."""
+        """Block all messages along ``ways``."""
         self._cut.update(dict.fromkeys(ways))
         for connection in list(self._connections.values()):
             if self._is_blocked(connection):
                 self._fall_silent(connection)
 
     def heal(self) -> None:
-        """End all cuts and rules."""
+        """Remove all network partitions and rules."""
         self._cut.clear()
         self._rules.clear()
         self._mend(list(self._connections.values()))
 
     def rule(self, ways: Iterable[Way], rule: BadLine) -> None:
-        """Treat the messages along ``ways`` as ``rule`` says."""
+        """Apply the faults in ``rule`` to the messages along ``ways``."""
         self._rules.update(dict.fromkeys(ways, rule))
 
     def _of(self, end: int) -> list[Connection]:
@@ -243,7 +256,7 @@ class Network:
             arrive()
 
     def _consider(self, connection: Connection) -> None:
-        """Plan to establish a connection that is not up, where that is possible now."""
+        """Schedule a connection attempt if the connection is down and can be established now."""
         if not connection.is_up and not connection.trying and not self._is_broken(connection):
             connection.trying = True
             self._timeline.at(

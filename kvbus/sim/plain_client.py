@@ -1,4 +1,4 @@
-"""A client in virtual time that speaks the protocol itself: one request a frame, to one node, never repeated."""
+"""A raw protocol client for simulations. It sends one request per frame to one node and never retries."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvbus.wire.client_replies import error_map
 
 Fields = Mapping[str, object]
 Then = Callable[[Fields | None], object]
-"""Given the reply, or None where none came: what was asked for may have been done."""
+"""A callback that receives the reply, or None if no reply arrived and the outcome is unknown."""
 
 _UNSENT = {"ok": False, "error": error_map(Unreachable("there is no connection to the node"))}
 
 
 class PlainClient:
-    """One client beside ``node``, whose cuts it shares; ``end`` is its number in the network."""
+    """A client of ``node``, on that node's side of every network partition. ``end`` is its network endpoint."""
 
     def __init__(self, end: int, node: int, timeline: Timeline, network: Network, port: Port) -> None:
         self.end = end
@@ -36,7 +36,7 @@ class PlainClient:
         self.node = node
 
     def move_to(self, node: int) -> None:
-        """Sit beside another node from here on."""
+        """Reconnect to another node, and move to that node's side of network partitions."""
         self._network.disconnect(self._connection)
         self._link_changed(False)
         self._network.seat(self.end, node)
@@ -44,7 +44,7 @@ class PlainClient:
         self.node = node
 
     def ask(self, fields: Fields, then: Then, *, patience: float) -> None:
-        """Send a request; ``then`` is called once, after ``patience`` seconds at the latest."""
+        """Send a request. ``then`` is called exactly once, within ``patience`` seconds."""
         number, connection = next(self._ids), self._connection
         body = dumps({"id": number, **fields})
         arrive = partial(self._port.deliver, connection.far, self.end, connection.lives, body)
@@ -55,7 +55,7 @@ class PlainClient:
         self._timeline.at(self._timeline.now + patience, partial(self._settle, number, None))
 
     def take_reply(self, address: str, life: int, body: bytes) -> None:
-        """Send the node's reply on its way to this client, over the connection that brought the request."""
+        """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
         if self._connection.lives == life:
             self._network.send(self._connection, False, partial(self._received, body))
 

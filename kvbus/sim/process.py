@@ -1,12 +1,12 @@
-"""One node's process in a world: it starts from its disk, turns, commits, pauses, stops and dies.
+"""The simulated process of one node, which starts from its disk, runs ticks and commits, pauses, stops and crashes.
 
 ==========  ===============================  ==================================================================
-state       ends with                        meaning
+state       left by                          meaning
 ==========  ===============================  ==================================================================
-down        ``start``                        no process; the disk holds what survived
-up          ``stop``, ``kill``, an error     arrivals become ticks; a commit keeps it busy, and arrivals wait
-paused      ``resume``, ``kill``             as SIGSTOP: arrivals wait, its clocks go on
-stopping    the last answer, or 5 s          takes no new work; then its engine is closed and its lease handed on
+down        ``start``                        No process exists. The disk holds the surviving data.
+up          ``stop``, ``kill``, an error     Input triggers ticks. During a commit, input is buffered.
+paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered and the clocks keep running.
+stopping    the last reply, or 5 s           Drains requests, then closes the engine and hands over its lease.
 ==========  ===============================  ==================================================================
 """
 
@@ -52,11 +52,16 @@ SendReply = Callable[[bytes, bytes], object]
 
 
 class Process:
-    """A member of a world. ``send_peer``, ``send_reply`` and ``publish`` carry what it sends; ``on_end`` hears its end,
-    and ``on_renewed`` that it has learnt of other members.
+    """One node of a simulated cluster, across all its restarts.
 
-    ``peers`` holds its own connections to the others, ``arrivals`` what waits for a tick. ``disk`` outlives each of its
-    processes; ``ended_at`` is when the last one ended.
+    ``send_peer``, ``send_reply`` and ``publish`` transmit the node's output. ``on_end`` is called when the process
+    exits, and ``on_renewed`` when its topology changes.
+
+    Attributes:
+        peers: The node's outgoing connections to the other members.
+        arrivals: The input that is buffered for the next tick.
+        disk: The node's disk, which survives restarts.
+        ended_at: The virtual time at which the process last exited.
     """
 
     def __init__(
@@ -94,14 +99,15 @@ class Process:
 
     @property
     def is_up(self) -> bool:
-        """Say whether there is a process, paused or not."""
+        """Whether the process exists, even if it is paused."""
         return self._life is not None
 
     def start(self) -> None:
-        """Start from the disk.
+        """Start the node from its disk.
 
         Raises:
-            ConfigError, CorruptionError: as a real node, which then ends at once.
+            ConfigError: The configuration prevents the start. A real node would exit immediately.
+            CorruptionError: Corrupt data prevent the start. A real node would exit immediately.
         """
         try:
             self._start()
@@ -144,7 +150,7 @@ class Process:
         self.arrivals = Arrivals(self.assembly.intake)
         self._is_busy = self._commit_ended = self.is_paused = False
         self._wake_at, self._missed_wake = inf, False
-        # What waits until no commit is under way and the process runs.
+        # Actions that are deferred while a commit is in progress or the process is paused.
         self._waiting: list[Callable[[], object]] = []
         self._falls: Callable[[], None] | None = None
         for job in self.assembly.jobs:
@@ -155,14 +161,14 @@ class Process:
             self._plan_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), life)
 
     def kill(self) -> None:
-        """End the process as SIGKILL does: what it wrote stays, synced or not."""
+        """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
         if self._life is not None:
             self._break_off()
             self.disk = self.disk.kill()
             self._end(says_goodbye=True)
 
     def lose_power(self) -> None:
-        """End the process as a power cut does: of what it had not synced anything may be left."""
+        """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
         if self._life is not None:
             self._break_off()
             self.disk = self.disk.crash(self._rng)
@@ -170,22 +176,22 @@ class Process:
             self._end(says_goodbye=False)
 
     def fall_in_commit(self, *, loses_power: bool) -> None:
-        """End in the middle of the next commit, as SIGKILL or a power cut may have it."""
+        """Crash the process during its next commit, by a power failure if ``loses_power`` and otherwise by SIGKILL."""
         self._falls = self.lose_power if loses_power else self.kill
 
     def outlive_commits(self) -> None:
-        """Take back what :meth:`fall_in_commit` ordered."""
+        """Cancel the crash that :meth:`fall_in_commit` scheduled."""
         self._falls = None
 
     def stop(self) -> None:
-        """Begin a clean stop: finish what is under way, then close the engine and hand the lease on."""
+        """Begin a clean shutdown: finish the requests in flight, close the engine and hand over the lease."""
         if self._life is not None and not self.node.stopping:
             self.node.stopping = True
             self._begin(STOP_JOB)
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
 
     def tidy(self, order: str) -> None:
-        """Have the engine ``flush`` or ``compact`` between two steps, or end its worker's process (``kill_worker``)."""
+        """Run ``flush`` or ``compact`` on the engine between two steps, or kill the worker (``kill_worker``)."""
         if self._life is None or self.node.stopping:
             return
         if order == "kill_worker":
@@ -195,15 +201,15 @@ class Process:
 
     @property
     def is_read_only(self) -> bool:
-        """Say whether there is a process that takes no writes, because its disk is or was just full."""
+        """Whether the process is up but rejects writes, because its disk is full or was full a moment ago."""
         return self._life is not None and self.engine.read_only
 
     def pause(self) -> None:
-        """Stop the process where it stands, as SIGSTOP does."""
+        """Pause the process as SIGSTOP does."""
         self.is_paused = self._life is not None
 
     def resume(self) -> None:
-        """Let a paused process go on: all that came meanwhile is one tick."""
+        """Resume a paused process. All input that arrived during the pause is delivered in one tick."""
         if self.is_paused:
             self.is_paused = False
             if self._commit_ended:
@@ -211,19 +217,19 @@ class Process:
             self._go_on()
 
     def run_clock_at(self, rate: float) -> None:
-        """Let the monotonic clock run at another rate from now on; a wake-up comes when it shows its time."""
+        """Change the rate of the monotonic clock, and reschedule the pending wake-up to match."""
         self.clock.run_at(rate)
         if self._life is not None and self._wake_at < inf:
             self._plan_wake(self._wake_at)
 
     def take_link(self, peer: NodeIndex, is_up: bool) -> None:
-        """Take the word that the own connection to ``peer`` came or was lost."""
+        """Report that the outgoing connection to ``peer`` was established or lost."""
         if self._life is not None:
             self.arrivals.links.append((peer, is_up))
             self._arrived()
 
     def take_fence(self, reason: str) -> None:
-        """Take a peer's word that this process is not its member."""
+        """Report that a peer has fenced this process, because it does not accept it as the member of that name."""
         self.arrivals.fences.append(reason)
         self._arrived()
 
@@ -233,32 +239,32 @@ class Process:
         self._arrived()
 
     def take_welcome(self, fills: bool) -> None:
-        """Take a peer's word that it accepts this process, and whether its data directory replaces another one."""
+        """Report that a peer has accepted this process. ``fills`` means that its data directory needs a rebuild."""
         if self.assembly.handshake.welcomed(fills):
             self.remember_peers()
         self.arrivals.is_filling = self.assembly.handshake.filling
 
     def take_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
-        """Take a peer's message."""
+        """Deliver a message from a peer."""
         if self._life is not None:
             self.arrivals.frames += [(peer, frame) for frame in frames]
             self._arrived()
 
     def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
-        """Take requests that a client sent together."""
+        """Deliver a batch of requests from one client."""
         if self._life is not None:
             self.arrivals.take_requests(routing_id, bodies)
             self._arrived()
 
     def remember_peers(self) -> None:
-        """Write down whom the handshake has met, as the real node does."""
+        """Persist the peers that the handshake has seen, as a real node does."""
         self.directory.remember_peers(self.assembly.handshake)
 
     def _tell(self, event: str, fields: dict[str, object]) -> None:
         self._trace.tell(self._timeline.now, self.config.name, event, fields)
 
     def _go_on(self) -> None:
-        """Do what had to wait: jobs, then what arrived, then a wake-up that is due."""
+        """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
         waiting, self._waiting = self._waiting, []
         for act in waiting:
             if self._life is not None:
@@ -308,19 +314,19 @@ class Process:
             self._plan_wake(out.wake_at)
 
     def _plan_wake(self, due: float) -> None:
-        # Timers fire a little late, never early: not even by a rounding between two clocks.
+        # Timers fire slightly late, so that rounding between the two clocks can never make them fire early.
         wait = max(self.clock.instant_of(due) - self._timeline.now, 0.0) + _TIMER_SECONDS
         self._after(wait, partial(self._woken, due))
 
     def _woken(self, due: float) -> None:
-        """Step without an arrival, unless an earlier wake-up has been here or a later turn will do it."""
+        """Run a timer tick, unless the wake-up has been superseded or must be deferred."""
         if due != self._wake_at or due == inf:
             return
         self._missed_wake = self._is_busy or self.is_paused
         if self._missed_wake:
             return
         if self.clock.monotonic() < due:
-            # The clock runs slower than when this was planned.
+            # The clock has slowed down since this wake-up was scheduled.
             self._plan_wake(due)
             return
         self._wake_at = inf
@@ -370,7 +376,7 @@ class Process:
         self._after(job.every_seconds, again)
 
     def _between_steps(self, act: Callable[[], object]) -> None:
-        """Act now, or as soon as no commit is under way and the process runs."""
+        """Run ``act`` now, or defer it while a commit is in progress or the process is paused."""
         if self._is_busy or self.is_paused:
             self._waiting.append(act)
             return
@@ -395,14 +401,14 @@ class Process:
         self._end(says_goodbye=True)
 
     def _break_off(self) -> None:
-        """Let the worker and a commit under way get as far as luck has it: to nothing, or to one of some steps."""
-        # What the worker had done may have led to a commit, and a process dies once.
+        """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
+        # The worker's results may have triggered a commit. If the crash interrupted the worker, nothing else may run.
         is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
         if self._is_busy and (steps := self._rng.randint(0, 3)) and not is_over:
             self.disk.break_off(steps, self.engine.commit)
 
     def _fail(self, error: OSError) -> None:
-        """End as the real process does after a failed sync: at once."""
+        """Exit immediately, as a real process does after a failed fsync."""
         self._tell("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
         self._end(says_goodbye=True)
@@ -415,6 +421,6 @@ class Process:
         self._on_end(says_goodbye)
 
     def _after(self, seconds: float, act: Callable[[], object]) -> None:
-        """Plan ``act`` for this process; it does not outlive it."""
+        """Schedule ``act``. It is skipped if the current process has exited by then."""
         life = self._life
         self._timeline.at(self._timeline.now + seconds, lambda: act() if self._life is life else None)

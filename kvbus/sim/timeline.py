@@ -1,4 +1,4 @@
-"""Virtual time: acts in the order of their instants, and of their planning where those are equal."""
+"""The discrete-event scheduler. Events run in virtual-time order, and simultaneous events in scheduling order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Act = Callable[[], object]
 
 
 class Timeline:
-    """What is to happen, and when; ``now`` is in seconds."""
+    """The event queue of a simulation. ``now`` is the virtual time in seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -17,12 +17,22 @@ class Timeline:
         self._planned = 0
 
     def at(self, instant: float, act: Act) -> None:
-        """Plan ``act`` for ``instant``, or for now where that is past."""
+        """Schedule a callback.
+
+        Args:
+            instant: The virtual time at which to run it, in seconds. A time in the past is treated as now.
+            act: The callback.
+        """
         self._planned += 1
         heapq.heappush(self._acts, (max(instant, self.now), self._planned, act))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
-        """Let time pass, at most until ``until`` holds."""
+        """Advance virtual time and run the events that become due.
+
+        Args:
+            seconds: The maximum time to advance.
+            until: A predicate that is evaluated before each event. The run stops as soon as it is true.
+        """
         end, acts, pop = self.now + seconds, self._acts, heapq.heappop
         while until is None or not until():
             if not acts or acts[0][0] > end:

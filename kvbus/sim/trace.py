@@ -1,4 +1,4 @@
-"""What a world did: one hash over every effect of every step, and the last events in words."""
+"""The trace of a simulation: a hash over the effects of all steps, and a log of the most recent events."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _PARTS_TOGETHER = 512
 
 
 class Trace:
-    """``story`` holds the last events: (instant in seconds, node, event, fields)."""
+    """A run's hash and event log. ``story`` holds the latest events as (time in seconds, node, event, fields)."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=16)
-        # Hashed together: a call for each costs more than its bytes.
+        # Parts are hashed in batches, because the overhead of a call exceeds the cost of hashing one part.
         self._parts: list[bytes] = []
         self.steps = 0
         self.story: deque[tuple[float, str, str, dict[str, object]]] = deque(maxlen=_KEPT_EVENTS)
 
     def step(self, node: NodeIndex, now: float, out: Effects) -> None:
-        """Add one step's effects; replies are added as bytes by :meth:`reply`."""
+        """Add one step's effects to the hash. :meth:`reply` adds the encoded replies separately."""
         self.steps += 1
         parts = self._parts
         parts.append(_HEAD.pack(node, now, out.commit, -1.0 if out.wake_at is None else out.wake_at))
@@ -38,16 +38,16 @@ class Trace:
             self._flush()
 
     def reply(self, body: bytes) -> None:
-        """Add one reply's body."""
+        """Add the body of a reply to the hash."""
         self._parts.append(body)
 
     def tell(self, now: float, node: str, event: str, fields: dict[str, object]) -> None:
-        """Add an event in words."""
+        """Add an event to the log and to the hash."""
         self.story.append((now, node, event, fields))
         self._parts.append(repr((now, node, event, fields)).encode())
 
     def hexdigest(self) -> str:
-        """Return the hash of all that happened so far."""
+        """Return the hash of the run so far."""
         self._flush()
         return self._hash.hexdigest()
 

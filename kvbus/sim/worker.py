@@ -1,4 +1,4 @@
-"""The worker of a simulated node: jobs run inline and end a while later, in virtual time."""
+"""The background worker of a simulated node. Jobs run on the same thread and complete after a virtual delay."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _SECONDS = (0.01, 0.5)
 
 
 class InlineWorker:
-    """A :class:`~kvbus.ports.worker.Worker` in a world.
+    """A simulated implementation of :class:`~kvbus.ports.worker.Worker`.
 
-    ``deliver`` calls what it is given between two steps of the node. A job's work is done at the instant at which it
-    ends, so that a crash before it leaves nothing of it.
+    ``deliver`` runs a callback between two steps of the node. A job runs entirely at its completion time, so it leaves
+    nothing behind if the worker dies earlier.
     """
 
     def __init__(
@@ -38,29 +38,29 @@ class InlineWorker:
 
     @property
     def give_way(self) -> Callable[[], object]:
-        """What does nothing: there is nobody beside the job."""
+        """A no-op, because a simulated job has no concurrent work to yield to."""
         return keep_on
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Do ``job(argument)`` after the jobs before it (see the port)."""
+        """Queue ``job(argument)`` behind the earlier jobs, and pass its result or exception to ``done``."""
         self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_SECONDS)
         self._jobs.append(lambda: done(job(argument)))
         self._timeline.at(self._free_at, partial(self._run, self._life, job, argument, done))
 
     def kill(self) -> None:
-        """Let the process die: what it has not ended is lost, and the node hears of it."""
+        """Kill the worker. Unfinished jobs are lost, and their callbacks receive ``WorkerDied``."""
         self._life, self._free_at = object(), self._timeline.now
         self._jobs.clear()
 
     def finish(self) -> None:
-        """Do the jobs that were submitted at once, and tell what became of them: their process ends meanwhile."""
+        """Run all queued jobs and their callbacks immediately, so that a simulated crash can interrupt them."""
         while self._jobs:
             self._jobs.popleft()()
 
     def close(self) -> None:
-        """Take no more jobs and end."""
+        """Shut the worker down. Queued jobs no longer run."""
         self._closed = True
 
     def _run(
@@ -79,5 +79,5 @@ class InlineWorker:
             outcome = job(argument) if life is self._life else WorkerDied("the worker died in the middle of a job")
         except Exception as error:
             outcome = error
-        # What comes from another process is a copy, and has to be one that can be made.
+        # A real worker is a separate process, so its results are copies and must be copyable.
         self._deliver(partial(done, deepcopy(outcome)))

@@ -1,4 +1,4 @@
-"""A cluster in virtual time: processes, network and clients on one timeline, all drawn from one seed."""
+"""The simulated cluster: processes, network and clients that share one virtual clock and one random seed."""
 
 from __future__ import annotations
 
@@ -38,18 +38,35 @@ _SETTLE_SECONDS = 5.0
 _ORDER_PAUSE_SECONDS = 1.0
 _DIRECTORY_WAIT_MS = 8_000_000
 _FIRST_CLIENT = 1000
-"""Clients' ends in the network are numbered from here, nodes' from 0 as their short ids."""
+"""The first network endpoint for clients. A node's endpoint is its node index, which starts at 0."""
 
 _STORAGE = EngineSettings(memory_bytes=1 << 20, flush_age_s=2.0)
-"""Small and quick, so that a short run sees flushes and compactions."""
+"""A small memory budget and a short flush age, so that even a short run includes flushes and compactions."""
 
 
 class World:
-    """Nodes ``n1``, ``n2`` …; all that happens follows from the seed and from what is asked for.
+    """A simulated cluster with nodes named ``n1``, ``n2`` and so on.
 
-    ``keyspaces`` are as in a configuration, "default" alone where none is given. Unless ``raft_groups`` says otherwise,
-    two partitions share a Raft group. With ``sites`` a message takes ``site_delay`` seconds longer from one data centre
-    to another. Nodes start linked to nobody: let time pass, or call :meth:`settle`.
+    The seed and the sequence of calls fully determine a run. The nodes start without peer links, so advance the
+    timeline or call :meth:`settle` first.
+
+    Args:
+        nodes: The initial number of nodes.
+        seed: The random seed.
+        replicas: The replication factor. It is ignored if ``sites`` is given.
+        partitions: The number of partitions in the ring.
+        raft_groups: The number of Raft groups. By default, two partitions share a group.
+        keyspaces: The keyspaces by name. By default, there is only "default".
+        limits: The limits of the nodes. None selects the defaults.
+        storage: The settings of the storage engine.
+        repair_seconds: The anti-entropy interval.
+        repair_far_bytes_s: The bandwidth limit for repairs between data centres, in bytes per second.
+        gossip_seconds: The gossip interval.
+        tombstone_grace_seconds: The minimum time for which tombstones are kept.
+        grows: Whether ``replicas`` may exceed ``nodes``, for a cluster that will grow. Otherwise it is capped.
+        sites: The layout of the nodes in data centres.
+        site_delay: The additional one-way latency between data centres, in seconds.
+        find_mode: Returns the plug-in for the name of a mode.
     """
 
     def __init__(
@@ -86,9 +103,9 @@ class World:
         self._find_mode = find_mode
         self._waited_ms = 0
         self._orderers: dict[str, PlainClient] = {}
-        # Changes of the members that are asked for and neither decided nor refused.
+        # The number of admin commands that have been sent but not yet applied or rejected.
         self.open_orders = 0
-        # When a node learnt of other members or owners last.
+        # The virtual time at which any node last learnt of a topology change.
         self.renewed_at = 0.0
         self._config = NodeConfig(
             name="", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="sim",
@@ -109,14 +126,19 @@ class World:
 
     @property
     def topology(self) -> Topology:
-        """The newest topology that a node has."""
+        """The newest topology that any node has."""
         return max((process.topology for process in self.processes.values()), key=lambda found: found.epoch)
 
     def start(self, name: str) -> None:
-        """Start a node that is down, from its disk.
+        """Start a node from its disk.
+
+        Args:
+            name: The node to start. It must be down.
 
         Raises:
-            ConfigError: it is up; or, as CorruptionError and OSError, what the real node would end with.
+            ConfigError: The node is already up, or its configuration prevents the start.
+            CorruptionError: Corrupt data prevent the start.
+            OSError: A disk error prevents the start.
         """
         process = self.processes[name]
         if process.is_up:
@@ -142,9 +164,13 @@ class World:
         via: str = "",
         refused: Callable[[], object] = lambda: None,
     ) -> None:
-        """Start a node on an empty disk once the cluster has admitted it. It may replace a current or former member.
+        """Start a node on an empty disk once the cluster has admitted it.
 
-        ``via`` and ``refused`` are passed to :meth:`change_members`.
+        Args:
+            name: The name of the node. It may replace a current or former member.
+            then: Called after the node has started.
+            via: The member that receives the first attempt. By default it is chosen at random.
+            refused: Called if the cluster rejects the node.
         """
         voter = f"{self.rng.getrandbits(128):032x}"
         fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
@@ -215,7 +241,7 @@ class World:
         order(via)
 
     def members(self) -> list[str]:
-        """Return who is a member by the newest topology."""
+        """Return the names of the members in the newest topology."""
         topology = self.topology
         return [member.name for i, member in enumerate(topology.members) if topology.living >> i & 1]
 
@@ -225,36 +251,52 @@ class World:
         return {name: topology.members[topology.index[name]].dc for name in self.members()}
 
     def leaving(self) -> list[str]:
-        """Return the members that are to leave."""
+        """Return the members that are being decommissioned."""
         return [entry.member.name for entry in self.topology.state.entries if entry.is_leaving and not entry.is_gone]
 
     def is_agreed(self) -> bool:
-        """Say whether all members have the newest topology."""
+        """Return whether all members have the newest topology."""
         epoch, processes = self.topology.epoch, self.processes
         return all(name in processes and processes[name].topology.epoch == epoch for name in self.members())
 
     def is_moving(self) -> bool:
-        """Say whether data are on their way to other owners."""
+        """Return whether rebalancing is in progress."""
         return bool(moving(self.topology.state))
 
     def kill(self, name: str) -> None:
-        """End a node as SIGKILL does."""
+        """Crash a node as SIGKILL does.
+
+        Args:
+            name: The node to kill.
+        """
         self.tell(name, "killed")
         self.processes[name].kill()
 
     def lose_power(self, name: str) -> None:
-        """End a node as a power cut does: what it had not synced may be gone."""
+        """Crash a node as a power failure does. Its unsynced writes may be lost.
+
+        Args:
+            name: The node that loses power.
+        """
         self.tell(name, "lost power")
         self.processes[name].lose_power()
 
     def stop(self, name: str) -> None:
-        """Begin a node's clean stop; a paused one must go on for that, as with SIGTERM and SIGCONT."""
+        """Begin a clean shutdown, as SIGTERM does. A paused node is resumed first.
+
+        Args:
+            name: The node to stop.
+        """
         self.resume(name)
         self.tell(name, "stopping")
         self.processes[name].stop()
 
     def pause(self, name: str) -> None:
-        """Stop a node where it stands, as SIGSTOP does."""
+        """Pause a node as SIGSTOP does.
+
+        Args:
+            name: The node to pause.
+        """
         process = self.processes[name]
         if process.is_up and not process.is_paused:
             self.tell(name, "paused")
@@ -262,7 +304,11 @@ class World:
             self.network.pause(process.index)
 
     def resume(self, name: str) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node.
+
+        Args:
+            name: The node to resume.
+        """
         process = self.processes[name]
         if process.is_paused:
             self.tell(name, "resumed")
@@ -270,37 +316,49 @@ class World:
             process.resume()
 
     def partition(self, text: str) -> None:
-        """Cut the ways that ``text`` names, as :mod:`kvbus.core.faults.partition_spec` has it.
+        """Create a network partition.
+
+        Args:
+            text: The sides, in the syntax of :mod:`kvbus.core.faults.partition_spec`.
 
         Raises:
-            ConfigError: the text names no cut.
+            ConfigError: ``text`` does not describe a network partition.
         """
         self.cut(parted_ways(text, self.names))
 
     def cut(self, ways: Sequence[Way]) -> None:
-        """Cut ways, by the names of sender and receiver."""
+        """Block messages between nodes.
+
+        Args:
+            ways: The directions to block, as pairs of sender and receiver names.
+        """
         self.tell("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
         self.network.cut(self._ends(ways))
 
     def rule(self, ways: Sequence[Way], rule: BadLine) -> None:
-        """Treat the messages along ``ways``, by name, as ``rule`` says."""
+        """Inject message faults between nodes.
+
+        Args:
+            ways: The affected directions, as pairs of sender and receiver names.
+            rule: The faults to apply.
+        """
         self.tell("network", f"{rule} on {ways}")
         self.network.rule(self._ends(ways), rule)
 
     def heal(self) -> None:
-        """End all cuts and rules."""
+        """Remove all network partitions and rules."""
         self.tell("network", "healed")
         self.network.heal()
 
     def is_linked(self) -> bool:
-        """Say whether every node is up and linked to every other one."""
+        """Return whether every node is running and has a link to every other node."""
         return all(
             process.is_up and not process.is_paused and all(link.is_up for link in process.peers.values())
             for process in self.processes.values()
         )
 
     def settle(self) -> None:
-        """Let time pass until all nodes are linked, and CP replicas have agreed once; at most five seconds."""
+        """Advance virtual time until all links are up and no Raft learners remain, for at most five seconds."""
         self.timeline.run(_SETTLE_SECONDS, until=lambda: self.is_linked() and not self._has_learners())
 
     def _has_learners(self) -> bool:
@@ -308,7 +366,16 @@ class World:
         return any(mode is not None and mode.status()["learners"] for mode in modes)
 
     def open_shell(self, *nodes: str, routing: Routing = "direct", beside: str | None = None) -> ClientShell:
-        """Open a client of ``nodes`` (none: all of them) that takes operations without waiting for them."""
+        """Open a non-blocking client.
+
+        Args:
+            *nodes: The nodes to connect to. By default, the client connects to all nodes.
+            routing: How the client chooses the node for a request.
+            beside: The node whose side of network partitions the client is on. None exempts the client from them.
+
+        Returns:
+            The client's transport, which accepts operations without waiting for their replies.
+        """
         end = _FIRST_CLIENT + len(self._clients)
         shell = ClientShell(
             end, [address_of(name) for name in nodes or self.names], self.timeline, self.network, self,
@@ -319,7 +386,14 @@ class World:
         return shell
 
     def open_plain_client(self, name: str) -> PlainClient:
-        """Open a client of one node, beside which it sits, that repeats nothing."""
+        """Open a raw protocol client that never retries.
+
+        Args:
+            name: The node to connect to. The client is on that node's side of a network partition.
+
+        Returns:
+            The client.
+        """
         end = _FIRST_CLIENT + len(self._clients)
         client = PlainClient(end, self.topology.index[name], self.timeline, self.network, self)
         self._clients[end] = client
@@ -328,25 +402,50 @@ class World:
     def client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> SimClient:
-        """Open a blocking client: of one node, beside which it sits, or of all of them."""
+        """Open a blocking client.
+
+        Args:
+            name: The only node that the client connects to. The client is on that node's side of a network partition.
+                None connects to all nodes.
+            keyspace: The default keyspace of the client.
+            deadline_ms: The default timeout of a request, in milliseconds.
+
+        Returns:
+            The client.
+        """
         shell = self.open_shell(*([name] if name else []), routing="direct" if name else "topology", beside=name)
         return SimClient(shell, self._pass_time, keyspace=keyspace, deadline_ms=deadline_ms)
 
     def owners(self, keyspace: str, key: bytes) -> list[str]:
-        """Return the replicas of a key, in preference order."""
+        """Return the names of a key's owners, in preference order.
+
+        Args:
+            keyspace: The keyspace of the key.
+            key: The key to look up.
+        """
         owners = self.topology.owners_in(self._keyspaces[keyspace])
         row = owners[partition_of(key_hash(keyspace, key), self.topology.shift)]
         return list(map(self.name_of, row))
 
     def voters(self, keyspace: str, key: bytes) -> list[str]:
-        """Return the members of a key's Raft group: its replicas, and witnesses."""
+        """Return the names of the members of a key's Raft group, including witnesses.
+
+        Args:
+            keyspace: The keyspace of the key.
+            key: The key to look up.
+        """
         partition = partition_of(key_hash(keyspace, key), self.topology.shift)
         return list(map(self.name_of, self.topology.raft_voters[partition]))
 
     def digests(self, keyspace: str) -> dict[str, dict[int, str]]:
-        """Return a digest of each node's own copy of each partition that it owns; equal copies have equal ones.
+        """Compute a digest of every replica on the nodes that are up. Equal replicas have equal digests.
 
-        A node with a damaged copy has the damage at -1 instead.
+        Args:
+            keyspace: The keyspace to examine.
+
+        Returns:
+            For each node, the digest of each partition that it owns. A node with a corrupt replica has a single entry
+                instead, with the key -1 and the error message.
         """
         return {name: self._digests_at(process, keyspace) for name, process in self.processes.items() if process.is_up}
 
@@ -357,15 +456,15 @@ class World:
             return {-1: str(error)}
 
     def name_of(self, node: NodeIndex) -> str:
-        """Return the name that belongs to a short id."""
+        """Return the name of the node with the given index."""
         return self._process_of[node].config.name
 
     def index_of(self, address: str) -> int:
-        """Return the node at an address (the client's port)."""
+        """Return the index of the node at a client address. This implements :class:`~kvbus.sim.client.Port`."""
         return self.topology.index[address.removeprefix(address_of(""))]
 
     def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
-        """Hand a client's request to a node (the client's port)."""
+        """Deliver a client's request to a node. This implements :class:`~kvbus.sim.client.Port`."""
         self._process_of[node].take_requests(b"%d:%d" % (client, life), [body])
 
     def _add(self, name: str, topology: Topology, join: Join | None = None) -> Process:
@@ -387,7 +486,7 @@ class World:
         self._connect(process)
 
     def _connect(self, process: Process) -> None:
-        """Let a node connect to all members that it knows of."""
+        """Connect a node to all members in its topology, and disconnect it from former members."""
         me, topology = process.index, process.topology
         for far in map(NodeIndex, range(len(topology.members))):
             is_member = topology.living >> far & 1
@@ -405,7 +504,7 @@ class World:
             self.network.send(processes[me].peers[peer], True, partial(processes[peer].take_frames, me, frames))
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
-        """Carry gossip as the node's other messages: what ends or loses those does so to it."""
+        """Send gossip over the peer connection, so that it suffers the same faults as other messages."""
         receiver = self.processes.get(topic.decode())
         if receiver is not None and (connection := self._process_of[me].peers.get(receiver.index)) is not None:
             self.network.send(connection, True, lambda: receiver.arrivals.gossip.append(frame))
@@ -437,5 +536,5 @@ def _member(name: str, sites: Sites | None) -> Member:
 
 
 def address_of(name: str) -> str:
-    """Return a node's client address in a world."""
+    """Return the client address of a simulated node."""
     return f"sim://{name}"

@@ -1,7 +1,8 @@
-"""The test kit: histories of what clients saw, and checkers that judge them.
+"""Jepsen-style test kit: histories of client operations, and checkers that verify them.
 
-A checker is a pure function of a :class:`History` and returns a :class:`Verdict`. Nothing here knows the code that it
-judges: any store's histories can be checked. docs/HISTORIES.md has the format and the models.
+A checker is a pure function that takes a :class:`History` and returns a :class:`Verdict`. The checkers are independent
+of the implementation, so they can check the history of any store. docs/HISTORIES.md describes the format and the
+models.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Load the harness's names on first use: the checkers alone need nothing but the standard library."""
+    """Import the harness on first use, so that the checkers depend only on the standard library."""
     if name in _OF_THE_HARNESS:
         from kvbus.testing.harness import cluster
 

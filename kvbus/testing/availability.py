@@ -1,4 +1,4 @@
-"""Availability: how many operations were answered; and its opposite, that all were refused in time."""
+"""Checkers for availability, and for the timely rejection of operations that must not succeed."""
 
 from __future__ import annotations
 
@@ -23,10 +23,17 @@ def availability(
     until: float = inf,
     nodes: Collection[str] | None = None,
 ) -> Verdict:
-    """Judge whether the share ``at_least`` of the operations was answered: ``ok``, or a cas with a conflict.
+    """Check that a minimum fraction of the operations was answered with ``ok`` or with a cas conflict.
 
-    Only operations count that began from ``since`` up to before ``until`` seconds, and asked one of ``nodes`` where
-    these are given.
+    Args:
+        history: The history to check.
+        at_least: The required fraction, from 0 to 1.
+        since: Only operations that started at or after this time, in seconds, are checked.
+        until: Only operations that started before this time, in seconds, are checked.
+        nodes: Only operations that were sent to these nodes are checked. None selects all nodes.
+
+    Returns:
+        The verdict. It is undecided if no operation is selected.
     """
     judged = _within(history, since, until, nodes)
     if not judged:
@@ -40,7 +47,7 @@ def availability(
         "degraded": sum(each.degraded for each in judged),
         "share": share,
     }
-    # A share that is not whole must not look whole when it is rounded.
+    # Rounding must not display a fraction below 1 as 100 %.
     percent = f"{100 * share:.3f}" if share < 0.99999 else f"{100 * share:.10g}"
     reason = f"{percent} % of {counted(len(judged), 'operation')} answered; {100 * at_least:g} % is asked for"
     return Verdict(
@@ -61,10 +68,19 @@ def refusal(
     until: float = inf,
     nodes: Collection[str] | None = None,
 ) -> Verdict:
-    """Judge whether every operation was refused within ``deadline_s`` seconds, as a minority's must be.
+    """Check that every operation was rejected in time, as required on the minority side of a network partition.
 
-    A definite error refuses, and so does the word that the outcome is unknown; silence does not. The operations that
-    count are those of ``availability``.
+    Both a definite error and an error with an unknown outcome count as a rejection. A missing reply does not.
+
+    Args:
+        history: The history to check.
+        deadline_s: The maximum time from the start of an operation to its rejection, in seconds.
+        since: Only operations that started at or after this time, in seconds, are checked.
+        until: Only operations that started before this time, in seconds, are checked.
+        nodes: Only operations that were sent to these nodes are checked. None selects all nodes.
+
+    Returns:
+        The verdict. It is undecided if no operation is selected.
     """
     judged = _within(history, since, until, nodes)
     if not judged:

@@ -1,4 +1,4 @@
-"""Convergence: when everything is healed and repaired, all replicas hold the same."""
+"""Checkers for eventual consistency: all replicas hold the same data after the cluster has recovered."""
 
 from __future__ import annotations
 
@@ -17,10 +17,17 @@ _CHECKER = "convergence"
 
 
 def convergence(history: History) -> Verdict:
-    """Judge whether the final reads of each key agree on every node that was asked.
+    """Check that the final reads of each key returned the same values on all nodes.
 
-    Values are compared as sets: the order of siblings and elements means nothing. Keys that only one node was asked
-    for are left out. A node that answered none of its final reads of a key leaves the verdict undecided.
+    Values are compared as sets, so the order of siblings and elements is ignored. Keys that were read from only one
+    node are skipped.
+
+    Args:
+        history: The history to check. Only final reads that name their node are used.
+
+    Returns:
+        The verdict. It is undecided if no key was read from two nodes, or if no difference was found but a node
+            answered none of its final reads of some key.
     """
     asked: dict[str, FinalReads] = {}
     for each in history.operations:
@@ -46,10 +53,14 @@ def convergence(history: History) -> Verdict:
 
 
 def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
-    """Judge whether all nodes that hold a partition have the same digest of it.
+    """Check that all replicas of each partition have the same digest.
 
-    ``digests`` is, for each node, the digest of every partition that it holds. Partitions that one node alone holds
-    are left out.
+    Args:
+        digests: For each node, the digest of every partition that it holds. Partitions with only one replica are
+            skipped.
+
+    Returns:
+        The verdict. It is undecided if no partition has two replicas.
     """
     holders: dict[int, dict[str, Digest]] = {}
     for node, partitions in digests.items():
@@ -77,7 +88,7 @@ def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
 
 
 def _difference(key: str, nodes: FinalReads) -> list[str]:
-    """Say which nodes found what the others did not, where they do not all agree."""
+    """Describe how the final reads of a key differ between nodes. Return an empty list if they agree."""
     held = [(node, set(each.found)) for node, reads in nodes.items() for each in reads if each.found is not None]
     if not held:
         return []
@@ -96,7 +107,7 @@ def _silence(key: str, nodes: FinalReads) -> list[str]:
 
 
 def _alike(held: Iterable[tuple[str, Digest]]) -> list[list[str]]:
-    """Return the nodes, those with equal digests together."""
+    """Group the nodes by digest."""
     groups: dict[Digest, list[str]] = {}
     for node, digest in held:
         groups.setdefault(digest, []).append(node)

@@ -1,12 +1,13 @@
-"""A history: what clients asked a store, when, and what they were told.
+"""Histories: the recorded operations of clients, with their times and outcomes.
 
-Every checker judges a history and nothing else. An operation runs from ``start`` to ``end``, in seconds of one clock;
-its outcome is one of
+A history is the only input of a checker. Each operation lasts from ``start`` to ``end``, in seconds on one shared
+clock. It has one of three outcomes:
 
-- ``ok``: it was applied and answered.
-- ``failed``: nothing was applied and nothing will be. A cas that failed with the error ``conflict`` was *answered*:
-  it saw that the revision was another one.
-- ``unknown``: it may have been applied, or may be at any later time. ``end`` is when the client gave up, or None.
+- ``ok``: The operation was applied and acknowledged.
+- ``failed``: The operation had no effect and never will. A cas that failed with ``conflict`` still counts as
+  *answered*, because it observed a different revision.
+- ``unknown``: The operation may have been applied, or may be applied at any later time. ``end`` is the time at which
+  the client stopped waiting, or None.
 
 Source: docs/HISTORIES.md, which has every field.
 """
@@ -53,17 +54,28 @@ _PARTICULAR = ("value", "found", "rev", "expected", "element", "final")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """One operation of one client, and its answer.
+    """One client operation and its outcome.
 
-    ``client`` is a number. ``start`` and ``end`` are seconds of the history's clock, ``end`` None where no answer came.
-    ``value`` is what a put or cas wrote; a cas without one deletes. ``expected`` is the revision that a cas asks for,
-    0 where the key must not exist. ``found`` is what a get or read returned: nothing is ``()``, siblings are several;
-    with a remove it is what the client had read before and so removes. ``rev`` is the reply's revision, also that of a
-    ``conflict``. ``element`` is what an add or remove is about. ``degraded`` and ``error`` are the reply's,
-    ``node`` is the node that was asked. ``final`` marks a read made when everything is healed and repaired.
+    Attributes:
+        client: The number that identifies the client.
+        op: The kind of operation.
+        key: The key that the operation accessed.
+        start: The invocation time, in seconds on the history's clock.
+        end: The completion time, or None if no reply arrived.
+        outcome: ``ok``, ``failed`` or ``unknown``.
+        value: The value that a put or cas wrote. A cas without a value deletes the key.
+        found: The values that a get or read returned. It is empty for an absent key and has several values for
+            siblings. For a remove, it holds the elements that the client had read and therefore removes.
+        rev: The revision in the reply, including a ``conflict`` reply.
+        expected: The revision that a cas requires, or 0 if the key must not exist.
+        element: The element of an add or remove.
+        degraded: Whether the reply was marked as degraded.
+        error: The error code in the reply.
+        node: The node that received the request.
+        final: Whether this is a final read, made after all faults were healed and the replicas repaired.
 
     Raises:
-        HistoryError: the fields do not fit together; the message names the fix.
+        HistoryError: The fields are inconsistent. The message explains the fix.
     """
 
     client: int
@@ -89,16 +101,16 @@ class Operation:
 
     @property
     def conflicted(self) -> bool:
-        """True where the store answered that the revision differs: nothing was applied, but something was seen."""
+        """Whether this is a cas that had no effect because it observed a different revision."""
         return self.outcome == "failed" and self.error == "conflict" and self.op == "cas"
 
     @property
     def answered(self) -> bool:
-        """True where the store did its work for the client: ``ok``, or a conflict."""
+        """Whether the store executed the operation, so that the result is ``ok`` or a cas conflict."""
         return self.outcome == "ok" or self.conflicted
 
     def describe(self) -> str:
-        """Return the operation as one line for people, without its key."""
+        """Return a one-line, human-readable description of the operation, without its key."""
         end = f"to {seconds(self.end)} s" if self.end is not None else "never answered"
         where = f" at {self.node}" if self.node else ""
         return f"client {self.client} {self._asked()}{where}{self._told()}, {seconds(self.start)} {end}"
@@ -123,13 +135,25 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Operations in the order in which they were begun, and the free text that was recorded with them."""
+    """A recorded sequence of operations.
+
+    Attributes:
+        operations: The operations in the order of their invocation.
+        header: Free-form metadata that was recorded with them.
+    """
 
     operations: tuple[Operation, ...]
     header: Mapping[str, object] = field(default_factory=dict[str, object])
 
     def by_key(self, kinds: Iterable[Kind]) -> dict[str, list[Operation]]:
-        """Return the operations of these kinds, by key."""
+        """Group operations by key.
+
+        Args:
+            kinds: The kinds of operation to include.
+
+        Returns:
+            The operations of each key, in the order of the history.
+        """
         wanted = tuple(kinds)
         keys: dict[str, list[Operation]] = {}
         for operation in self.operations:
@@ -139,7 +163,7 @@ class History:
 
 
 def _flaw_of_call(operation: Operation) -> str | None:
-    """Say what is wrong with what was asked; None where nothing is."""
+    """Return an error message if the request fields are invalid, or None."""
     kind = operation.op
     if kind not in KINDS:
         return f"op must be one of {', '.join(KINDS)}, not {kind!r}"
@@ -159,7 +183,7 @@ def _flaw_of_call(operation: Operation) -> str | None:
 
 
 def _flaw_of_answer(operation: Operation) -> str | None:
-    """Say what is wrong with what was told; None where nothing is."""
+    """Return an error message if the reply fields are invalid, or None."""
     end, outcome = operation.end, operation.outcome
     if end is None:
         if outcome != "unknown":

@@ -1,4 +1,4 @@
-"""Histories as files: a header, then one operation a line, as JSON.
+"""The history file format: JSON Lines with a header, followed by one operation per line.
 
 Source: docs/HISTORIES.md, "The file".
 """
@@ -39,23 +39,44 @@ _TYPES: Mapping[str, tuple[tuple[type, ...], str]] = {
 
 
 def write_history(history: History, path: Path) -> None:
-    """Write a history as JSON Lines. Raises: OSError."""
+    """Write a history as JSON Lines.
+
+    Args:
+        history: The history to write.
+        path: The file to create or overwrite.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     path.write_text("".join(f"{line}\n" for line in history_lines(history)), encoding="utf-8")
 
 
 def read_history(path: Path) -> History:
-    """Read a history's file.
+    """Read a history from a file.
+
+    Args:
+        path: The file to read.
+
+    Returns:
+        The history.
 
     Raises:
-        HistoryError: a line is wrong; the message names it and the fix.
-        OSError: the file cannot be read.
+        HistoryError: A line is invalid. The message identifies the line and explains the fix.
+        OSError: The file cannot be read.
     """
     return parsed_history(path.read_bytes())
 
 
 def history_lines(history: History) -> Iterator[str]:
-    """Yield the header and the operations, one JSON object each; fields that are not set are left out."""
-    # As ASCII also half a surrogate pair can be written, which is what bytes that are no text are often decoded to.
+    """Serialize a history as JSON Lines.
+
+    Args:
+        history: The history to serialize.
+
+    Yields:
+        One JSON object for the header, and then one per operation. Unset fields are omitted.
+    """
+    # ASCII escapes can represent lone surrogates, which often result from decoding binary data.
     yield json.dumps({_MARK: VERSION, **history.header})
     for operation in history.operations:
         fields = {name: getattr(operation, name) for name in _TYPES}
@@ -63,10 +84,16 @@ def history_lines(history: History) -> Iterator[str]:
 
 
 def parsed_history(content: bytes | str) -> History:
-    """Return the history in JSON Lines, or in one JSON array of the same objects; bytes are UTF-8.
+    """Parse a history.
+
+    Args:
+        content: JSON Lines, or one JSON array of the same objects. Bytes are decoded as UTF-8.
+
+    Returns:
+        The history.
 
     Raises:
-        HistoryError: a line (or the n-th object of the array) is wrong; the message names it and the fix.
+        HistoryError: A line or array element is invalid. The message identifies it and explains the fix.
     """
     try:
         text = decoded(content) if isinstance(content, bytes) else content
@@ -84,7 +111,7 @@ def parsed_history(content: bytes | str) -> History:
 
 
 def _lines(text: str) -> Iterator[tuple[str, object]]:
-    # Only a line feed ends a line: a value may hold what str.splitlines takes for another line's end.
+    # Split only at line feeds, because a value may contain other characters at which str.splitlines would split.
     for number, line in enumerate(text.split("\n"), 1):
         if line.strip():
             yield f"line {number}", _decoded(line, f"line {number}")
@@ -105,7 +132,7 @@ def _decoded(text: str, where: str) -> object:
 
 
 def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """Return an object of which every field is named once: of two that differ nobody knows which is right."""
+    """Build a JSON object and reject duplicate fields, because their value would be ambiguous."""
     fields = dict(pairs)
     if len(fields) < len(pairs):
         names = [name for name, _ in pairs]
@@ -153,7 +180,7 @@ def _operation(given: object) -> Operation:
 
 
 def _whole(name: str, value: object) -> object:
-    """Return a whole number as one: programs that keep it beside missing ones write 1.0."""
+    """Convert 1.0 to 1 in an integer field. Some tools write floats in integer columns that have missing values."""
     is_whole = isinstance(value, float) and value.is_integer() and name in _TYPES and _TYPES[name][0] == (int,)
     return int(cast("float", value)) if is_whole else value
 
@@ -163,7 +190,7 @@ def _check_type(name: str, value: object) -> None:
     if known is None:
         raise HistoryError(f"there is no field {name!r}; the fields are {', '.join(_TYPES)}")
     types, wanted = known
-    # A bool is an int to Python, and never one here.
+    # Python treats bool as a subclass of int, but the file format does not.
     is_right = isinstance(value, types) and isinstance(value, bool) == (bool in types)
     if is_right and isinstance(value, list):
         is_right = all(isinstance(each, str) for each in cast("list[object]", value))

@@ -1,8 +1,8 @@
-"""Linearizability of a register: put, get, delete and cas, each key for itself.
+"""The linearizability checker for registers with put, get, delete and cas.
 
-A history is linearizable if every operation can be given one moment between its start and its end, so that the
-operations, done one after the other at these moments, give the answers that were given. It is so exactly if the
-history of every key is, so keys are judged apart.
+A history is linearizable if each operation can be assigned an instant between its start and its end, such that
+executing the operations in that order produces the recorded results. A history is linearizable if and only if the
+history of every key is, so each key is checked separately.
 
 Source: M. P. Herlihy and J. M. Wing, "Linearizability" (ACM TOPLAS 12, 1990), theorem 1 for the keys.
 """
@@ -20,20 +20,25 @@ from kvbus.testing.windows import Windows, windows
 from kvbus.testing.wording import counted, listed, quoted, seconds
 
 DEFAULT_BUDGET: Final = 500_000
-"""States a search may visit before it gives up: up to a minute, and up to 200 MB."""
+"""The maximum number of states that a search visits. Such a search takes up to a minute and up to 200 MB."""
 
-# Finding a violation's place takes some searches more, and most of them no longer than the first.
+# Locating a violation takes several more searches, and most of them are no longer than the first.
 _EXPLAINING_BUDGET = 50_000
 _CHECKER = "linearizable"
 _LAST_STEPS = 8
 
 
 def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdict:
-    """Judge whether the history of every key is linearizable; keys must be absent when the history begins.
+    """Check that the history of every key is linearizable.
 
-    ``budget`` is how many states the search may visit for one question; where it does not suffice the verdict is
-    undecided. A violation is explained: up to when the key's history is linearizable, in which order, and which answer
-    then does not fit in.
+    Args:
+        history: The history to check. All keys must be absent when it begins.
+        budget: The maximum number of states that one search may visit.
+
+    Returns:
+        The verdict. It is undecided if the budget is exhausted or there are no register operations. For a violation, it
+            reports the time until which the key's history is linearizable, a legal order up to that time, and the first
+            result that contradicts it.
     """
     keys = history.by_key(REGISTER_KINDS)
     judged = sum(map(len, keys.values()))
@@ -64,23 +69,24 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
 
 
 def _judge(operations: list[Operation], until: float, budget: int) -> Found:
-    """Look for a legal order of one key's history as it was at ``until`` seconds."""
+    """Search for a legal order of one key's history up to the time ``until``, in seconds."""
     narrowed = _narrowed(operations, until)
     return Found(None, True, 0) if narrowed is None else search(narrowed, budget)
 
 
 def _narrowed(operations: list[Operation], until: float) -> Windows | None:
-    # Values beside each other are what a store shows that keeps concurrent writes; no register ever does.
+    # A read that returns siblings shows that the store keeps concurrent writes, which a register never does.
     if any(len(each.found or ()) > 1 and each.end is not None and each.end <= until for each in operations):
         return None
     return windows(entries(operations, until))
 
 
 class _Break(NamedTuple):
-    """Where a history stops being linearizable.
+    """The interval in which a history stops being linearizable.
 
-    ``order`` is a legal order of what was answered until ``since`` seconds. The first answer that does not fit came
-    after that and until ``until``: one answer did, unless some came together or the budget did not suffice.
+    ``order`` is a legal order of the operations that completed by the time ``since``. The first illegal result arrived
+    after ``since`` and no later than ``until``. The interval contains exactly one result, unless several arrived
+    simultaneously or the budget was exhausted.
     """
 
     order: list[Entry]
@@ -108,9 +114,9 @@ def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, t
 
 
 def _find_break(operations: list[Operation], budget: int) -> _Break:
-    """Find the first answer that makes the history illegal.
+    """Find the first result that makes the history non-linearizable.
 
-    A history's beginning is linearizable if the history is, so halving finds the place.
+    Every prefix of a linearizable history is linearizable, so a binary search finds it.
     """
     ends = sorted({each.end for each in operations if each.answered and each.end is not None})
     good, bad = 0, len(ends)
@@ -120,7 +126,7 @@ def _find_break(operations: list[Operation], budget: int) -> _Break:
             bad = middle
         else:
             good = middle
-    # Windows are quick, but let illegal histories pass: mostly one search shows that they told the place.
+    # Window narrowing is fast but misses some violations. Usually a single search confirms the position that it found.
     order: list[Entry] = []
     good, unsure, middle = 0, bad, bad - 1
     while unsure - good > 1:
@@ -135,7 +141,7 @@ def _find_break(operations: list[Operation], budget: int) -> _Break:
 
 
 def _about(culprit: Operation, operations: list[Operation]) -> list[str]:
-    """Return what else the history has on the value that the culprit found."""
+    """Describe the other operations that explain, or fail to explain, the value that ``culprit`` read."""
     if culprit.op != "get" or culprit.found is None:
         return []
     if len(culprit.found) > 1:

@@ -1,16 +1,20 @@
-"""No acknowledged write is lost: sets that clients add elements to and remove elements from.
+"""The set checker, which verifies that no acknowledged add or remove is lost.
 
-An available store may answer with old values while links are cut, so reads on the way are judged for one thing only:
-that nothing is in them that nobody had added. What was promised is judged by the final reads, when everything is healed
-and repaired. Each key is a set of its own. In every final read that began after the answer
+Each key holds a separate set. An available store may return stale data during a network partition, so ordinary reads
+are checked only for invented elements. Durability is checked on the final reads, which are made after the cluster has
+recovered. The checker reports three anomalies:
 
-- an element whose add was acknowledged is there, unless somebody may have removed it: else it is *lost*;
-- an element that was removed, by somebody who had seen it, is not there: else it is *resurrected*;
-- and in every read, final or not, each element has an add that began before and was not refused: else it is *invented*.
+- An element is *lost* if a final read that started after its add was acknowledged lacks it, and no remove can have
+  removed it.
+- An element is *resurrected* if a client that had seen it removed it, and a final read that started after the
+  acknowledgement contains it.
+- An element is *invented* if any read contains it, although every add of it either failed or started after the read had
+  ended.
 
-Adds and removes with an unknown outcome may have happened or not, and what hangs on them goes either way. A remove has
-seen what its ``found`` names; without that, what its client had added, acknowledged, or read before. An element that
-was added more than once is never resurrected: the other add may have been later.
+An add or remove with an unknown outcome may or may not have been applied, so both results are accepted. A remove has
+seen the elements in its ``found`` field. Without that field, it has seen the elements that its client had previously
+read or successfully added. An element that was added more than once is never reported as resurrected, because one of
+the adds may have followed the remove.
 
 Source: the set workload of Jepsen (jepsen.io), with removes.
 """
@@ -31,7 +35,7 @@ _DETAILED = 20
 
 
 class _Fault(NamedTuple):
-    """An element that a read shows and should not, or should show and does not."""
+    """An element that is wrongly present in a read, or wrongly missing from it."""
 
     kind: str
     key: str
@@ -40,9 +44,14 @@ class _Fault(NamedTuple):
 
 
 def lost_writes(history: History) -> Verdict:
-    """Judge whether the final reads of each set hold what was acknowledged, and no read what was never added.
+    """Check that no set has lost, resurrected or invented elements.
 
-    Without an answered final read of every set that something was added to, the verdict is undecided.
+    Args:
+        history: The history to check. Only add, remove and read operations are used.
+
+    Returns:
+        The verdict. If no anomaly is found, it is undecided unless every set with an acknowledged add has a successful
+            final read.
     """
     sets = {key: _Set(operations) for key, operations in history.by_key(SET_KINDS).items()}
     if not sets:
@@ -77,12 +86,13 @@ def lost_writes(history: History) -> Verdict:
 
 
 class _Set:
-    """The history of one key: who added and removed what, and who read it.
+    """The adds, removes and reads of one key.
 
-    ``removers`` has, for each element, the removes that may have taken it away: with what they had seen.
-
-    ``acknowledged`` has the elements with an acknowledged add, ``removed`` those whose removal is judged and when the
-    first remove of that kind ended, ``final_reads`` the answered ones.
+    Attributes:
+        removers: For each element, the removes that may have removed it, given the elements that they had seen.
+        acknowledged: The elements that have an acknowledged add.
+        removed: The elements that were definitely removed, each with the end time of its first such remove.
+        final_reads: The successful final reads.
     """
 
     def __init__(self, operations: list[Operation]) -> None:
@@ -104,7 +114,7 @@ class _Set:
         self.removed = self._removed()
 
     def faults(self, key: str) -> list[_Fault]:
-        """Return what is wrong, each element once a kind: with the first read that shows it."""
+        """Return each anomaly once per element and kind, with the first read that shows it."""
         faults: dict[tuple[str, str], _Fault] = {}
         for read in self.reads:
             for kind, element in self._wrong_in(read):
@@ -124,7 +134,7 @@ class _Set:
                     yield "lost", element
 
     def _must_be_in(self, element: str, read: Operation) -> bool:
-        """Say whether an add was acknowledged before the read that no remove can have met."""
+        """Return whether an add was acknowledged before the read, and no remove can have undone that add."""
         removes = [each for each in self.removers.get(element, ()) if each.start <= _end(read)]
         return any(
             add.outcome == "ok" and _end(add) < read.start and all(_end(each) < add.start for each in removes)
@@ -132,7 +142,7 @@ class _Set:
         )
 
     def _removed(self) -> dict[str, float]:
-        """Return the elements that a remove must have taken away for good, and when."""
+        """Return the elements that were definitely and permanently removed, with the time of each removal."""
         known = self._known()
         removed: dict[str, float] = {}
         for element, removes in self.removes.items():
@@ -149,7 +159,7 @@ class _Set:
         return removed
 
     def _known(self) -> dict[tuple[int, str], float]:
-        """Return when each client first knew of an element: by its own add's answer or by a read."""
+        """Return when each client first saw each element, through its own acknowledged add or through a read."""
         known: dict[tuple[int, str], float] = {}
         own = [(add, (element,)) for element, adds in self.adds.items() for add in adds if add.outcome == "ok"]
         for each, elements in (*own, *((read, read.found or ()) for read in self.reads)):
@@ -159,7 +169,7 @@ class _Set:
 
 
 def _end(operation: Operation) -> float:
-    """Return when the effect is surely there; an operation without a known outcome may have one at any time."""
+    """Return the latest time at which the operation can take effect. It is infinite for an unknown outcome."""
     return inf if operation.end is None or operation.outcome == "unknown" else operation.end
 
 
@@ -177,7 +187,7 @@ def _told(faults: list[_Fault], counters: Mapping[str, int]) -> Iterator[str]:
 
 
 def _line(fault: _Fault, judged: _Set) -> str:
-    """Tell where an element came from and which read shows the fault."""
+    """Describe the origin of an element and the read that shows the anomaly."""
     origin = [each.describe() for each in judged.adds.get(fault.element, ())[:1]] or ["no add of it"]
     if fault.kind == "resurrected":
         origin += [each.describe() for each in judged.removes[fault.element][:1]]

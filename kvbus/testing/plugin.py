@@ -1,4 +1,4 @@
-"""The pytest plugin: a test that asks for ``kvbus_cluster`` gets a cluster of its own, and may break it.
+"""The pytest plug-in. Its ``kvbus_cluster`` fixture gives each test a private cluster for fault injection.
 
 ::
 
@@ -7,9 +7,9 @@
         with kvbus_cluster.partition("n1 | n2,n3,n4,n5"):
             ...
 
-``nodes={"east": 3, "west": 3, "north": "witness"}, delay_ms=80`` lays them in data centres that a message and its
-answer need so long between. There is always a keyspace "default". Options of the command line are for tests whose
-marker says nothing. Source: docs/TESTING.md.
+``nodes={"east": 3, "west": 3, "north": "witness"}, delay_ms=80`` places the nodes in data centres with a round-trip
+time of 80 ms between them. The keyspace "default" always exists. Command-line options supply the settings that the
+marker omits. Source: docs/TESTING.md.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options."""
+    """Register the ``--kvbus-*`` command-line options."""
     group = parser.getgroup("kvbus", "kvbus clusters under test")
     group.addoption("--kvbus-mode", choices=MODES, default="real", help="real processes, or the simulated world")
     group.addoption("--kvbus-nodes", type=int, default=_DEFAULT_NODES, metavar="N", help="nodes of a cluster")
@@ -40,7 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the marker."""
+    """Register the ``kvbus`` marker."""
     config.addinivalue_line(
         "markers", "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False): what kvbus_cluster gives"
     )
@@ -48,7 +48,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Give a cluster of this test's own; it is gone after the test."""
+    """Start a cluster for this test, and remove it afterwards.
+
+    Args:
+        request: The pytest request, which provides the ``kvbus`` marker and the command-line options.
+
+    Yields:
+        A real or simulated cluster.
+
+    Raises:
+        pytest.UsageError: The marker or an option is invalid.
+    """
     asked = _asked(request)
     nodes = _nodes(asked.get("nodes", request.config.getoption("--kvbus-nodes")))
     delay_ms = cast("int", asked.get("delay_ms", 0))
@@ -74,7 +84,7 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Tell below a failure how to have the same simulated run again."""
+    """Add the options that reproduce a simulated run to the report of a failed test."""
     report = yield
     cluster = getattr(item, "funcargs", {}).get("kvbus_cluster")
     seed = getattr(cluster, "seed", None)
@@ -95,7 +105,7 @@ def _asked(request: pytest.FixtureRequest) -> dict[str, object]:
 
 
 def _nodes(asked: object) -> int | Sites:
-    """Return how many nodes there are to be, or in which data centres they lie."""
+    """Parse the ``nodes`` setting as a number of nodes or a layout of data centres."""
     from kvbus.config.data_centres import Sites
     from kvbus.errors import ConfigError
 
@@ -125,7 +135,7 @@ def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], secure: bool, delay_
 
 
 def _settings(name: str, said: object) -> dict[str, object]:
-    """Return a keyspace's settings, as the configuration has them; a mode's name alone is enough."""
+    """Return a keyspace's settings in the form of the configuration file. A string is shorthand for the mode."""
     if isinstance(said, str):
         return {"mode": said}
     if isinstance(said, Mapping):

@@ -1,4 +1,4 @@
-"""A recorder: how a simulator or a harness writes a history down while it happens."""
+"""The recorder, with which a simulator or test harness builds a history during a run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvbus.testing.history import History, Kind, Operation, Outcome
 
 
 class Asked(TypedDict, total=False):
-    """What a client asks for, beyond its operation and the key: fields of ``Operation``."""
+    """The optional request fields of an ``Operation``."""
 
     value: str | None
     expected: int | None
@@ -22,7 +22,7 @@ class Asked(TypedDict, total=False):
 
 
 class Told(TypedDict, total=False):
-    """What a client was told, beyond the outcome and what it found: fields of ``Operation``."""
+    """The optional reply fields of an ``Operation``, apart from ``outcome`` and ``found``."""
 
     rev: int | None
     degraded: bool
@@ -30,27 +30,41 @@ class Told(TypedDict, total=False):
 
 
 class Recorder:
-    """Collects operations; any number of threads may use one.
+    """A thread-safe collector of operations.
 
-    The caller's clock is used and none is read here. Call ``begin`` before the request is sent and ``end`` after the
-    answer has come: the order of these calls is the history's order. Two events at one instant, as a simulator's are,
-    are told apart by giving the later call the next number that a float can hold, so that an operation that began
-    when another one had ended is later in the history too.
+    The caller supplies all timestamps. Call ``begin`` before sending a request and ``end`` after receiving the reply.
+    The order of these calls defines the order of the history.
+
+    In a simulator, two events can have the same timestamp. The later call then gets the next representable float. An
+    operation that begins after another has ended is therefore also later in the history.
+
+    Args:
+        header: Free-form metadata to store with the history.
     """
 
     def __init__(self, header: Mapping[str, object] | None = None) -> None:
         self._header = dict(header or {})
         self._operations: list[Operation] = []
-        # What was asked by those that have not ended.
+        # The request fields of the operations that are in flight.
         self._open: dict[int, Asked] = {}
         self._now = -inf
         self._lock = Lock()
 
     def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[Asked]) -> int:
-        """Record that a client asks, at ``at`` seconds, and return the number that ``end`` wants.
+        """Record the invocation of an operation.
+
+        Args:
+            at: The current time, in seconds.
+            client: The number that identifies the client.
+            op: The kind of operation.
+            key: The key that the operation accesses.
+            **asked: Further request fields of :class:`Operation`.
+
+        Returns:
+            The operation's number, which must be passed to :meth:`end`.
 
         Raises:
-            HistoryError: the fields do not fit together.
+            HistoryError: The fields are inconsistent.
         """
         with self._lock:
             operation = Operation(client=client, op=op, key=key, start=self._later(at), **asked)
@@ -62,10 +76,20 @@ class Recorder:
     def end(
         self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **told: Unpack[Told]
     ) -> Operation:
-        """Record what the client was told, at ``at`` seconds; ``unknown`` where it gave up waiting.
+        """Record the completion of an operation.
+
+        Args:
+            number: The number that :meth:`begin` returned.
+            at: The current time, in seconds.
+            outcome: The outcome. Use ``unknown`` if the client timed out.
+            found: The values that a read returned, or the elements that a remove had seen.
+            **told: Further reply fields of :class:`Operation`.
+
+        Returns:
+            The completed operation.
 
         Raises:
-            HistoryError: the operation has ended before, or the fields do not fit together.
+            HistoryError: The operation is not in flight, or the fields are inconsistent.
         """
         with self._lock:
             asked = self._open.get(number)
@@ -88,7 +112,7 @@ class Recorder:
             return operation
 
     def history(self) -> History:
-        """Return what was recorded so far; what has not ended is unknown."""
+        """Return the history so far. Operations that are still in flight have the outcome ``unknown``."""
         with self._lock:
             return History(tuple(self._operations), dict(self._header))
 

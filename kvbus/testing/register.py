@@ -1,20 +1,20 @@
-"""The register: what one key may do when operations come one after the other.
+"""The register model: the sequential specification of one key.
 
-A key begins absent, at revision 0. Every put, delete and cas that is applied gives it a revision greater than all
-before; how much greater is not counted. A revision that nobody was told (of a write without an answer, or of a store
-that has none) is free: greater than those before it, and fixed by the first operation that is told it.
+A key is initially absent, at revision 0. Every applied put, delete and cas gives it a higher revision than before, by
+any amount. A revision is *free* if no client received it, because the write had no reply or the store has no revisions.
+A free revision is higher than all earlier ones, and the first operation that observes it fixes its value.
 
 ===========  =====================================  ===========================
-operation    is possible where                      leaves
+operation    precondition                           resulting state
 ===========  =====================================  ===========================
-put          always                                 its value, a new revision
-delete       always                                 nothing, a new revision
+put          none                                   its value, a new revision
+delete       none                                   absent, a new revision
 cas n        the key exists at revision n           its value, a new revision
 cas 0        the key does not exist                 its value, a new revision
-conflict n   the key is not at revision n, and is   the key as it was
-             at the revision told, if one was
-get          the key has the value found, and the   the key as it was
-             revision told, if one was
+conflict n   the key is not at revision n, and is   unchanged
+             at the returned revision, if any
+get          the key has the returned value, and    unchanged
+             the returned revision, if any
 ===========  =====================================  ===========================
 """
 
@@ -27,16 +27,16 @@ from typing import Final, NamedTuple
 from kvbus.testing.history import Operation
 
 OPEN: Final = 1 << 62
-"""The rank of a return that never came."""
+"""The return rank of an operation that never completed."""
 
 NONE_DENIED: Final[frozenset[int]] = frozenset()
 
 
 class State(NamedTuple):
-    """A key between two operations.
+    """The state of a key between two operations.
 
-    ``value`` is None where the key is absent. ``floor`` is its revision if ``known``; else the revision is greater
-    than ``floor``, free, and none of ``denied``.
+    ``value`` is None if the key is absent. If ``known`` is true, ``floor`` is the key's revision. Otherwise the
+    revision is free: it is greater than ``floor`` and is not in ``denied``.
     """
 
     value: str | None
@@ -50,12 +50,14 @@ INITIAL: Final = State(None, 0, True, NONE_DENIED)
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """An operation as the search sees it: when it may take effect, what it asks of the key, what it leaves.
+    """An operation in the form that the search uses: a time window, a precondition and an effect.
 
-    ``call`` and ``ret`` are ranks in the order of all events of the key; the operation takes effect between them.
-    An entry that is not ``required`` may have been applied or not. ``seen`` is the revision that it was told the key
-    had, ``conflict`` the one that it was told the key had not; ``rev`` is the one that it gave the key. Revisions are
-    0 (and ``conflict`` is -1) where there is none. An ``idle`` write is one on which nothing rests.
+    ``call`` and ``ret`` are ranks in the order of all events of the key, and the operation takes effect between them.
+    An entry that is not ``required`` may or may not have been applied.
+
+    ``seen`` is the revision that the operation observed, and ``rev`` is the revision that it wrote. Both are 0 if there
+    is none. ``conflict`` is the revision that a failed cas expected, or -1. An ``idle`` write is one on which no other
+    operation depends.
     """
 
     operation: Operation
@@ -74,17 +76,17 @@ class Entry:
 
     @property
     def blind(self) -> bool:
-        """True for a put or delete: it is possible whatever the key is."""
+        """Whether this is a put or delete, which is legal in every state."""
         return self.writes and self.operation.op != "cas"
 
     @property
     def is_get(self) -> bool:
-        """True for a get: it asks for a value and leaves the key as it was."""
+        """Whether this is a get, which requires a value and does not change the key."""
         return self.operation.op == "get"
 
 
 def step(entry: Entry, state: State) -> State | None:
-    """Return the key after ``entry``, the same object where it changes nothing, None where it is not possible."""
+    """Return the state after ``entry``: the same object if nothing changes, or None if the entry is illegal."""
     value, floor, known, denied = state
     if entry.reads and entry.wanted != value:
         return None
@@ -123,11 +125,11 @@ def _after_conflict(expected: int, state: State) -> State | None:
 
 
 def entries(operations: list[Operation], until: float = inf) -> list[Entry]:
-    """Return one key's operations as entries, as far as the history up to ``until`` seconds shows them.
+    """Convert one key's operations to entries, using the history up to the time ``until``, in seconds.
 
-    What was refused, and reads without an answer, changed nothing and are left out. A write whose answer came after
-    ``until`` is as one without an answer. Operations of which one ends when the other begins are concurrent: the
-    clock does not tell which was first.
+    Definite failures other than cas conflicts are omitted, and so are reads without a reply, because neither has an
+    effect. A write whose reply arrived after ``until`` is treated as having no reply. If one operation ends at the
+    instant at which another starts, the two are concurrent, because the clock cannot order them.
     """
     shown = [each for each in operations if each.start <= until and _can_matter(each, until)]
     events: list[tuple[float, bool, int]] = []

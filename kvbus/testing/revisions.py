@@ -1,4 +1,4 @@
-"""Revisions only grow: a check of every key in O(n log n), which decides where the search for an order cannot."""
+"""The checker for monotonic revisions. It runs in O(n log n), so it works even where the search is undecided."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _CHECKER = "revisions grow"
 
 
 class _Told(NamedTuple):
-    """An operation that was told a revision, and whether it gave the key that revision or saw it."""
+    """An operation that returned a revision, and whether it wrote that revision or only observed it."""
 
     operation: Operation
     rev: int
@@ -21,11 +21,16 @@ class _Told(NamedTuple):
 
 
 def growing_revisions(history: History) -> Verdict:
-    """Judge whether the revisions of each key grow in real time.
+    """Check that the revisions of each key increase in real-time order.
 
-    If one operation ended before another began, the other's revision is not smaller, and is greater if the other one
-    wrote. No two writes have the same revision. Absent keys (revision 0) and operations without a revision are left
-    out.
+    If operation A ended before operation B started, B's revision must be at least A's. It must be greater if B is a
+    write. No two writes of a key may have the same revision.
+
+    Args:
+        history: The history to check. Operations with revision 0 (an absent key) or without a revision are skipped.
+
+    Returns:
+        The verdict. It is undecided if no operation has a revision.
     """
     keys = {key: _told(operations) for key, operations in history.by_key(REGISTER_KINDS).items()}
     judged = sum(map(len, keys.values()))
@@ -53,7 +58,7 @@ def _told(operations: list[Operation]) -> list[_Told]:
 
 
 def _broken(told: list[_Told]) -> tuple[str, Operation, Operation] | None:
-    """Return two operations whose revisions are in the wrong order, and what is wrong with them."""
+    """Return a description of the first violation and the two operations involved, or None."""
     by_end = sorted(told, key=lambda each: each.end)
     writers: dict[int, Operation] = {}
     latest: _Told | None = None

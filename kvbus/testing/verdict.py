@@ -1,4 +1,4 @@
-"""A verdict: what a checker says about a history."""
+"""The result type of all checkers."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What one checker found.
+    """The result of one checker.
 
-    ``ok`` is None where the checker could not decide, which counts as a failure: ``passed`` is False. ``reason`` is
-    one sentence for people, ``details`` further lines. ``judged`` counts what the verdict rests on; where it is 0
-    there was nothing to judge. ``counters`` holds more of the kind.
+    Attributes:
+        checker: The name of the checker.
+        ok: Whether the check succeeded. None means undecided, which counts as a failure for ``passed``.
+        reason: A one-sentence, human-readable summary.
+        judged: The number of items that were checked. It is 0 if there was nothing to check.
+        details: Further human-readable lines.
+        counters: Further statistics, which depend on the checker.
     """
 
     checker: str
@@ -24,5 +28,5 @@ class Verdict:
 
     @property
     def passed(self) -> bool:
-        """True only where the checker decided, and found nothing wrong."""
+        """Whether the checker reached a decision and found no violation."""
         return self.ok is True

@@ -1,7 +1,7 @@
-"""Visibility: a set's read that begins after an add was acknowledged shows the element.
+"""The checker for stale set reads: a read that starts after an add was acknowledged must contain the element.
 
-This holds where read and write quorums overlap (``pr`` + ``pw`` > N) and elements are only ever added; hand in the
-operations of which that is claimed. Source: Dynamo (SOSP 2007), section 4.5.
+The property holds if read and write quorums overlap (``pr`` + ``pw`` > N) and elements are never removed. Source:
+Dynamo (SOSP 2007), section 4.5.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ _SHOWN = 5
 
 
 def visibility(history: History) -> Verdict:
-    """Judge every ok read against the adds of its key that had ended, ok, before it began."""
+    """Check that every successful read contains the elements whose adds were acknowledged before it started.
+
+    Args:
+        history: The operations for which the property is claimed. The caller must filter out all others.
+
+    Returns:
+        The verdict. It is undecided if there is no successful read.
+    """
     misses: list[str] = []
     judged = 0
     for key, operations in history.by_key(SET_KINDS).items():
@@ -31,7 +38,7 @@ def visibility(history: History) -> Verdict:
 
 
 def _misses(operations: list[Operation], reads: list[Operation]) -> list[str]:
-    """Return a line for each read that missed something; both lists are walked once, in order of time."""
+    """Return one line per stale read. The adds and the reads are each traversed once, in time order."""
     adds = _ended_adds(operations)
     lines: list[str] = []
     known: dict[str, Operation] = {}

@@ -1,21 +1,20 @@
-"""The search for a legal order of one key's operations.
+"""The Wing-Gong-Lowe (WGL) search for a linearization of one key's operations.
 
-Wing and Gong's search in Lowe's form. A step takes an entry that may be next: one that was called before every entry
-that is left has returned. Entries that are left hang in a linked list by their calls, so that taking one and putting it
-back costs the same wherever it is. What was tried is remembered as (entries taken, state of the key), and not tried
-again. There is no recursion.
+Each step takes an *eligible* entry, which is one that was called before any remaining entry returned. The remaining
+entries form a linked list in call order, so an entry is removed or restored in constant time. Visited pairs of (entries
+taken, key state) are memoized and not explored again. The search is iterative.
 
-Four rules keep the search narrow, and each leaves a legal order where there was one:
+Four rules prune the search. If a legal order exists, each rule preserves at least one:
 
-- *What changes nothing is taken at once.* If an entry may be next and leaves the state as it is, then a legal order
-  that has it later stays legal with it here: everybody sees the same states as before.
-- *What nobody saw goes before the next write.* A put or delete on which nothing rests (``idle``), if it may be next,
-  can be moved from its later place in a legal order to just before a put or delete: what it left there was overwritten
-  unseen, and is so here. Idle writes go together, since nobody can tell which one was last.
-- *Unknown writes that do the same are taken by call.* Two of them can change places in a legal order, since neither
-  has a return, and the one that was called first may stand wherever the other one does.
-- *Fewer unknown writes used are better.* If the same required entries led to the same state with a subset of the
-  unknown writes, then whatever can follow here could follow there.
+- *Take read-only entries immediately.* If an eligible entry does not change the state, moving it here from a later
+  position keeps an order legal, because all other entries see the same states.
+- *Place unobserved writes before the next write.* An eligible ``idle`` put or delete can move from a later position to
+  just before another put or delete. In both positions, its value is overwritten without being observed. Idle writes are
+  taken as a group, because no operation can observe their order.
+- *Take equivalent unknown writes in call order.* Neither of two such writes has a return, so the one that was called
+  first can take any position that the other can.
+- *Prefer fewer unknown writes.* If the same required entries have already led to this state with a subset of the
+  unknown writes, every continuation from here was also possible from there.
 
 Source: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects" (J. Parallel Distrib. Comput. 17, 1993);
 G. Lowe, "Testing for linearizability" (Concurrency and Computation 29, 2017).
@@ -31,7 +30,7 @@ from kvbus.testing.windows import Windows
 
 
 class Found(NamedTuple):
-    """What the search found: a legal order, or None; ``decided`` is False where the budget ended it."""
+    """The result of a search: a legal order, or None. ``decided`` is False if the budget was exhausted."""
 
     order: list[Entry] | None
     decided: bool
@@ -39,7 +38,7 @@ class Found(NamedTuple):
 
 
 class _Choice(NamedTuple):
-    """Entries that may be taken one after the other, and the state after them; the least ``urgency`` goes first."""
+    """A sequence of entries to take next, and the resulting state. The lowest ``urgency`` is tried first."""
 
     urgency: int
     numbers: tuple[int, ...]
@@ -47,7 +46,7 @@ class _Choice(NamedTuple):
 
 
 class _Frame(NamedTuple):
-    """A step taken: its entry, what else could have been taken, and what to return to."""
+    """A backtracking frame: the entry taken, the untried alternatives, and the search state to restore."""
 
     number: int
     others: list[_Choice]
@@ -58,18 +57,18 @@ class _Frame(NamedTuple):
 
 
 def search(given: Windows, budget: int) -> Found:
-    """Look for a legal order of all required entries and any of the optional ones.
+    """Search for a legal order of all required entries and any subset of the optional ones.
 
-    ``budget`` bounds the states in which there was a choice; a state is visited once.
+    ``budget`` limits the number of states at which the search branches. Each state is visited once.
     """
     return _Search(given).run(budget)
 
 
 class _Search:
-    """One search. Entries are numbers: required ones from 0 in the order of their calls, then the optional ones.
+    """The state of one search. Required entries are numbered from 0 in call order, followed by the optional ones.
 
-    The required entries that were taken are ``low``, all numbers below it, and the bits of ``taken``, counted from
-    ``low``; ``used`` has the optional ones as bits.
+    All required entries with a number below ``low`` have been taken. ``taken`` is a bit set of the other required
+    entries that have been taken, offset by ``low``. ``used`` is a bit set of the optional entries that have been taken.
     """
 
     def __init__(self, given: Windows) -> None:
@@ -77,7 +76,7 @@ class _Search:
         self.count = len(given.required)
         self.calls = [entry.call for entry in given.required]
         self.returns = [entry.ret for entry in given.required]
-        # One place more than there are entries is the list's end and beginning: nobody is called later than it.
+        # An extra slot is the sentinel of the circular list. Its call rank is later than that of every entry.
         self.calls.append(OPEN)
         self.after = [*range(1, self.count + 1), 0]
         self.before = [self.count, *range(self.count)]
@@ -109,7 +108,7 @@ class _Search:
         return Found([self.entries[frame.number] for frame in self.frames], True, visited)
 
     def candidates(self) -> tuple[int | None, list[_Choice]]:
-        """Return an entry that may be next and changes nothing; else all choices, the most urgent one last."""
+        """Return an eligible read-only entry if there is one. Otherwise return all choices, the most urgent last."""
         state, calls, returns, after, entries = self.state, self.calls, self.returns, self.after, self.entries
         first_return = OPEN
         idle: tuple[int, ...] = ()
@@ -141,7 +140,7 @@ class _Search:
         return _Choice(entry.ret, (*idle, number) if entry.blind else (number,), then)
 
     def unknown(self, first_return: int) -> Iterator[tuple[int, State]]:
-        """Yield the unknown writes that may be next, and the state after each."""
+        """Yield each eligible write with an unknown outcome, and its resulting state."""
         for place, twin in enumerate(self.twins):
             entry = self.entries[self.count + place]
             if entry.call > first_return:
@@ -152,7 +151,7 @@ class _Search:
                     yield self.count + place, then
 
     def is_new(self, tried: dict[tuple[int, int, State], list[int]]) -> bool:
-        """Remember where the search is; False where it was here with the same or fewer unknown writes used."""
+        """Memoize the current position. Return False if it was reached before with a subset of the unknown writes."""
         earlier = tried.setdefault((self.low, self.taken, self.state), [])
         used = self.used
         for mask in earlier:
@@ -170,13 +169,13 @@ class _Search:
         before, after = self.before[number], self.after[number]
         self.after[before], self.before[after] = after, before
         taken = self.taken | 1 << (number - self.low)
-        # The ones at the lower end of ``taken`` move into ``low``.
+        # Move the trailing one bits of ``taken`` into ``low``.
         full = (~taken & (taken + 1)).bit_length() - 1
         self.low += full
         self.taken = taken >> full
 
     def back(self) -> list[_Choice]:
-        """Undo steps until one had others to take, and return those; nothing where none had."""
+        """Backtrack to the latest frame with untried choices and return them. Return an empty list if there is none."""
         while self.frames:
             number, others, self.state, self.low, self.taken, self.used = self.frames.pop()
             if number < self.count:
@@ -192,7 +191,7 @@ def _urgency(choice: _Choice) -> int:
 
 
 def _twins(optional: list[Entry]) -> list[int]:
-    """Return for each unknown write the place of the one before it that does the same, or -1."""
+    """Return, for each unknown write, the index of the previous equivalent write, or -1."""
     latest: dict[tuple[object, ...], int] = {}
     twins: list[int] = []
     for place, entry in enumerate(optional):

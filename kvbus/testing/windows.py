@@ -1,21 +1,26 @@
-"""Windows: what can be said of one key's operations before any order is searched.
+"""Preprocessing for the linearizability search, which narrows the time windows of one key's operations.
 
-Each rule below narrows an entry's window (its call and return ranks) or drops an entry, and each holds for every legal
-order, so that a legal order exists after it exactly if one existed before. Where a window becomes empty there is none.
+Each rule narrows an entry's window (its call and return ranks) or drops an entry. No rule changes whether a legal order
+exists. If a window becomes empty, the history is not linearizable.
 
-1.  *One possible writer.* If a get found ``v`` and only one entry can have written ``v``, then the get sees that
-    write: it was applied even where its answer was unknown, it took effect before the get's end, the get after its
-    call, and a revision that one of the two was told is the other's too. Likewise for the writer of a revision.
-2.  *Revisions grow.* What was told a smaller revision comes before what was told a greater one, and a write before
-    those who saw its revision.
-3.  *Zones.* The gets of one write see one uninterrupted span of the key's history. If the first of the write and its
-    gets to return returns before the last of them is called, the span covers all between the two, and every other
-    write, and every get of something else, lies before or after. Two such zones cannot overlap.
-4.  *What nobody can have seen.* Nothing rests on a write if nobody read its value and no cas and no conflict can be
-    about its revision or its being there. In a legal order it is followed by a write that does not care, or by nothing,
-    so an unknown one may be left out. One that was acknowledged is ``idle`` (what that is good for: wgl.py), unless
-    its revision or, of a cas, its condition fixes its place.
-5.  *Unread values.* Values that nobody read are told apart by nobody, and count as one.
+Rule 1, *unique writer*: If a get returned ``v`` and only one entry can have written ``v``, the get observed that write.
+The write was therefore applied, even if its outcome is unknown. It took effect before the get returned, and the get
+took effect after the write was called. A revision that either operation returned applies to both. The same holds for
+the writer of a revision.
+
+Rule 2, *monotonic revisions*: An operation with a lower revision precedes one with a higher revision. A write precedes
+the operations that observed its revision.
+
+Rule 3, *zones*: A write and the gets that observed it occupy one contiguous span of the key's history. If the earliest
+return in this group precedes the latest call, the span covers the whole interval between the two, which is called a
+zone. All other writes, and all gets of other values, are before or after the zone. Two zones cannot overlap.
+
+Rule 4, *unobserved writes*: No operation depends on a write if its value was never read and no cas or conflict can
+depend on its revision or on the key's existence. In a legal order, such a write is last or is followed by an
+unconditional write. It can therefore be dropped if its outcome is unknown. If it was acknowledged, it is marked
+``idle`` (see wgl.py), unless its revision or its cas condition fixes its position.
+
+Rule 5, *unread values*: Values that were never read are indistinguishable, so they are treated as one value.
 
 Source for 3: P. B. Gibbons and E. Korach, "Testing Shared Memories" (SIAM J. Comput. 26, 1997).
 """
@@ -29,19 +34,19 @@ from typing import NamedTuple
 
 from kvbus.testing.register import OPEN, Entry
 
-# The rules feed each other. What a fourth round would find, the search finds too.
+# Each rule can enable the others, so they are repeated. The search finds whatever a fourth round would find.
 _ROUNDS = 3
 
 
 class Windows(NamedTuple):
-    """What is left to search: entries that a legal order has, and entries that it may have; by call."""
+    """The input of the search: the entries that a legal order must contain and those it may contain, in call order."""
 
     required: list[Entry]
     optional: list[Entry]
 
 
 class Zone(NamedTuple):
-    """All ranks between ``first`` and ``last`` belong to what ``writer`` wrote."""
+    """An interval of ranks, from ``first`` to ``last``, during which the key holds the value of ``writer``."""
 
     first: int
     last: int
@@ -53,7 +58,7 @@ class _Impossible(Exception):
 
 
 def windows(all_entries: Sequence[Entry]) -> Windows | None:
-    """Narrow the entries of one key, in place; None where already this shows that no order is legal."""
+    """Narrow the windows of one key's entries in place. Return None if that proves that no order is legal."""
     try:
         return _narrowed(all_entries)
     except _Impossible:
@@ -79,7 +84,7 @@ def _narrowed(all_entries: Sequence[Entry]) -> Windows:
 
 
 class _Readers:
-    """Rule 1: which get saw which write, where there is no doubt."""
+    """Rule 1: the mapping from gets to the writes that they must have observed."""
 
     def __init__(self, all_entries: Sequence[Entry]) -> None:
         self._by_value: dict[str | None, list[Entry]] = {}
@@ -123,7 +128,7 @@ class _Readers:
         self.groups.setdefault(writer, []).append(get)
 
     def narrow(self) -> None:
-        """Let each write return before the first of its gets does, and each get be called after its write was."""
+        """Limit each write's return to the earliest return of its gets, and each get's call to its write's call."""
         for writer, gets in self.groups.items():
             writer.ret = min(each.ret for each in (writer, *gets))
             for get in gets:
@@ -144,7 +149,7 @@ class _Readers:
 
 
 def _order_by_revision(required: list[Entry]) -> None:
-    """Apply rule 2: a write stands at its own revision, everybody else after the write of the one that it saw."""
+    """Apply rule 2: order writes by revision, and place other entries after the write that they observed."""
     ranked = sorted((each for each in required if each.rev or each.seen), key=_place)
     groups = [list(group) for _, group in groupby(ranked, key=_place)]
     latest_call = -1
@@ -166,7 +171,7 @@ def _place(entry: Entry) -> tuple[int, bool]:
 
 
 def _keep_out_of_zones(all_entries: list[Entry], readers: _Readers) -> None:
-    """Apply rule 3 to everything that cannot be inside another write's span."""
+    """Apply rule 3: move each window out of the zones in which its entry cannot take effect."""
     zones = readers.zones()
     firsts = [zone.first for zone in zones]
     for entry in all_entries:
@@ -194,10 +199,10 @@ def _is_stranger(entry: Entry, writer: Entry, readers: _Readers) -> bool:
 
 
 def _observable(optional: list[Entry], required: list[Entry]) -> list[Entry]:
-    """Apply rules 4 and 5: mark required writes as idle; return the unknown ones on which something may rest."""
+    """Apply rules 4 and 5: mark idle required writes, and return the unknown writes that may have been observed."""
     given = {entry.rev for entry in required if entry.writes and entry.rev}
     read = {entry.wanted for entry in required if entry.is_get}
-    # Whoever names the revision of a required write rests on that write, and on no other.
+    # An entry that observed the revision of a required write depends only on that write.
     resting = [entry for entry in (*required, *optional) if not entry.is_get and entry.seen not in given]
     on_presence = any(entry.exists or entry.conflict >= 0 for entry in resting)
     on_absence = any((entry.reads and entry.wanted is None) or entry.conflict >= 0 for entry in resting)

@@ -1,4 +1,4 @@
-"""How verdicts word values, times and counts."""
+"""Formatting of values, times and counts for the messages in verdicts."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ _LISTED = 6
 
 
 def quoted(text: str | None) -> str:
-    """Return a value as people read it, in quotes, with what cannot be seen written out; ``nothing`` for None."""
+    """Quote a value and escape its unprintable characters. Return ``nothing`` for None."""
     if text is None:
         return "nothing"
     return '"' + "".join(c if c.isprintable() else repr(c)[1:-1] for c in text) + '"'
 
 
 def listed(texts: Iterable[str]) -> str:
-    """Return the first few of some values in quotes, and how many more there are; ``nothing`` for none."""
+    """Quote the first few values and append the number omitted. Return ``nothing`` if there are no values."""
     return shortened([quoted(text) for text in texts]) or "nothing"
 
 
 def shortened(words: list[str]) -> str:
-    """Return the first few of some words, and how many more there are."""
+    """Join the first few words and append the number omitted."""
     more = f" and {len(words) - _LISTED:,} more" if len(words) > _LISTED else ""
     return ", ".join(words[:_LISTED]) + more
 
 
 def details_of(lines: Iterable[str], count: int, shown: int) -> tuple[str, ...]:
-    """Return the first ``shown`` of ``count`` lines, and how many more there are; no other line is asked for."""
+    """Return the first ``shown`` of ``count`` lines and the number omitted. The other lines are not consumed."""
     first = tuple(islice(lines, shown))
     return (*first, f"and {count - shown:,} more") if count > shown else first
 
 
 def seconds(moment: float) -> str:
-    """Return a time for people: seconds to the microsecond, without trailing zeros."""
+    """Format seconds with microsecond precision and without trailing zeros."""
     text = f"{moment:.6f}".rstrip("0").rstrip(".")
     return "0" if text == "-0" else text
 
 
 def counted(count: int, noun: str) -> str:
-    """Return a count and its noun, in the plural where it is not one."""
+    """Format a count with its noun, which is plural unless the count is 1."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"

@@ -1,1 +1,1 @@
-"""Campaigns against the simulated world: workloads and fault schedules as plain data, one seed a run."""
+"""Seeded fault-injection campaigns for the simulator. Each seed generates one workload and fault schedule."""

@@ -1,4 +1,4 @@
-"""One run's papers: the plan, the history and the story, each a file that a person can read."""
+"""The artifacts of one run: its plan, history and event log, as human-readable files."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from kvbus.torture.run import Result, run_plan
 
 
 def run_and_save(plan: Plan, folder: Path | None) -> tuple[Result, list[Path]]:
-    """Run a plan; write ``plan.json``, ``history.jsonl`` and ``story.txt`` into ``folder``, which is made if missing.
+    """Run a plan, and write ``plan.json``, ``history.jsonl`` and ``story.txt`` to ``folder`` unless it is None.
+
+    The directory is created if necessary.
 
     Raises:
-        OSError: a file cannot be written.
+        OSError: A file cannot be written.
     """
     seen: list[World] = []
     result = run_plan(plan, watch=seen.append)

@@ -1,4 +1,4 @@
-"""Many seeds over all processor cores: which promises held, and which seed broke one."""
+"""Campaigns, which run many seeds in parallel and report the verdicts of each seed."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ _YOUNG_OBJECTS = 50_000
 _MOST_SEEDS = 1_000_000
 _PACKAGES = ("kvbus", "kvbus_modes", "kvbus_storage")
 _AHEAD = 2
-"""Seeds handed out for each process beyond the one it works on."""
+"""The number of seeds in flight per worker process, including the seed that it is running."""
 
 Row = Mapping[str, object]
-"""One seed's outcome as plain data: seed, theme, operations, virtual_seconds, trace_hash, failed, verdicts."""
+"""One seed's result as plain data: seed, theme, operations, virtual_seconds, trace_hash, failed and verdicts."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Campaign:
-    """What is run: plans are drawn from ``seeds``, all of one ``theme`` or each of its own."""
+    """The parameters of a campaign. If ``theme`` is None, each seed selects its own theme."""
 
     mode: str
     seeds: Sequence[int]
@@ -55,7 +55,7 @@ class Campaign:
         return draw_plan(seed, mode=self.mode, nodes=self.nodes, seconds=self.seconds, theme=self.theme)
 
     def settings(self) -> dict[str, object]:
-        """Return what a saved outcome must agree with to count for this campaign."""
+        """Return the settings that a journal must match for this campaign to resume from it."""
         mode, nodes = (None, None) if self.is_swarm else (self.mode, self.nodes)
         return {"mode": mode, "nodes": nodes, "seconds": self.seconds, "theme": self.theme}
 
@@ -63,7 +63,10 @@ class Campaign:
 def run_campaign(
     campaign: Campaign, *, jobs: int, done: Mapping[int, Row], goes_on: Callable[[], bool]
 ) -> Iterator[Row]:
-    """Yield a row for each seed that is not ``done``, as they come; no new seed is begun once ``goes_on`` says no."""
+    """Run the seeds that are not in ``done``, and yield their rows in completion order.
+
+    No further seed is started once ``goes_on`` returns False.
+    """
     waiting = iter([seed for seed in campaign.seeds if seed not in done])
     if jobs == 1:
         prepare()
@@ -89,21 +92,21 @@ def run_campaign(
                 "a worker was killed, perhaps for want of memory; try fewer --jobs, and --resume to keep what is done"
             ) from error
         finally:
-            # Whoever stops here does not wait for seeds whose outcomes nobody will see.
+            # If the caller stops early, the remaining results would be discarded, so do not wait for them.
             for worker in active_children():
                 worker.terminate()
             pool.shutdown(wait=True, cancel_futures=True)
 
 
 def prepare() -> None:
-    """Make this process fit for runs: simulated disks fail often, and nobody is to read that in a log."""
+    """Tune the garbage collector for simulations, and silence the log messages about simulated disk failures."""
     for name in ("kvbus_storage", "kvbus.identity"):
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     gc.set_threshold(_YOUNG_OBJECTS)
 
 
 def _prepare_worker() -> None:
-    """Leave Ctrl-C to the process that shows the outcomes, and do not outlive it."""
+    """Leave the handling of Ctrl-C to the parent process, and exit when the parent exits."""
     serve_parent()
     prepare()
 
@@ -127,10 +130,10 @@ def row_of(result: Result) -> Row:
 
 
 class Journal:
-    """The file of ``--resume``: one line a seed, so that a campaign goes on where it was stopped.
+    """The ``--resume`` file. It has one line per finished seed, so that an interrupted campaign can continue.
 
     Raises:
-        ConfigError: the file is another campaign's, or no journal.
+        ConfigError: The file belongs to another campaign or is not a journal.
     """
 
     def __init__(self, path: Path, campaign: Campaign) -> None:
@@ -148,7 +151,7 @@ class Journal:
                 file.write("\n")
 
     def add(self, row: Row) -> None:
-        """Keep one seed's outcome."""
+        """Append one seed's result."""
         self._write(row)
 
     def _take(self, number: int, line: str) -> None:
@@ -163,7 +166,7 @@ class Journal:
                     "name another file with --resume"
                 )
             return
-        # The last line of a campaign that was killed may be torn; its seed runs again.
+        # The last line may be incomplete if the campaign was killed. That seed runs again.
         row = cast("dict[str, object]", found) if isinstance(found, dict) else {}
         if type(row.get("seed")) is int and type(row.get("verdicts")) is dict and type(row.get("failed")) is list:
             self.done[cast("int", row["seed"])] = row
@@ -174,7 +177,7 @@ class Journal:
 
 
 def code_digest() -> str:
-    """Return a digest of kvbus's own source: outcomes of other code say nothing about this one."""
+    """Return a digest of the kvbus source code, because results are valid only for the code that produced them."""
     digest = blake2b(digest_size=8)
     for package in _PACKAGES:
         spec = find_spec(package)
@@ -185,10 +188,10 @@ def code_digest() -> str:
 
 
 def parse_seeds(text: str) -> list[int]:
-    """Return the seeds of ``"1-300"`` or ``"1-10,17"``.
+    """Parse a list of seeds, such as ``"1-300"`` or ``"1-10,17"``.
 
     Raises:
-        ConfigError: the text has another form.
+        ConfigError: The text is not a valid list of seeds.
     """
     seeds: dict[int, None] = {}
     for part in text.split(","):

@@ -1,4 +1,4 @@
-"""A CP run in its parts: the workload under trouble, the repair, the final reads, and what is judged."""
+"""The phases of a CP run: the workload under faults, the recovery, the final reads and the checks."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
 
 _HONEST_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict")
 _ELECTION_SECONDS = 5.0
-"""How long after a change a majority may still be without a leader."""
+"""The time after a fault during which a majority may still have no leader."""
 _REPAIR_SECONDS = 10.0
 
 
 class MajorityRecorder(ReachRecorder):
-    """Operations have to be answered where a majority of the key's owners works together, for some time already."""
+    """A recorder that requires an answer once a majority of the key's Raft group has been stable for long enough."""
 
     def concerned(self, key: str) -> list[str]:
-        """Return the members of the key's Raft group, with those that only vote."""
+        """Return the members of the key's Raft group, including witnesses."""
         return self._world.voters("default", key.encode())
 
     def is_owed(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
-        """Say whether the side of ``node`` has to answer."""
+        """Return whether ``node`` is connected to a stable majority."""
         return self._trouble.steady_majority(node, owners, _ELECTION_SECONDS)
 
 
@@ -62,7 +62,7 @@ class RegisterScene:
         return self.recorder.history()
 
     def play(self) -> None:
-        """Let everything happen, up to the final reads."""
+        """Run the plan up to and including the final reads."""
         world, plan, timeline = self._world, self._plan, self._world.timeline
         world.settle()
         if plan.seed % WATCHED_SEEDS == 0:
@@ -86,7 +86,7 @@ class RegisterScene:
         self._digests = world.digests("default")
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Judge what happened."""
+        """Run the checkers."""
         history = self.recorder.history()
         operations = history.operations
         final = History(tuple(each for each in operations if each.final))

@@ -1,4 +1,4 @@
-"""What the faults of a plan have broken in a world: it applies them, knows who can reach whom, and fixes all."""
+"""The fault injector, which applies a plan's faults, tracks the connectivity between nodes and heals the cluster."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _STOPPING_SECONDS = 0.05
 _MOVING_SECONDS = 60.0
 _LEAVING_SECONDS = 20.0
 _STEADY_SECONDS = 2.5
-"""How long after a change links may still be found silent, lost or made again."""
+"""The time after a fault during which links may still time out or reconnect."""
 
 
 class Trouble:
-    """Applies a plan's faults. A fault that makes no sense now (a start of what is up) changes nothing.
+    """Applies faults to a simulated cluster. An inapplicable fault, such as starting a running node, has no effect.
 
-    ``refused_starts`` names the nodes that did not start from what was left on their disks, and why.
+    ``refused_starts`` lists the nodes that failed to recover from their disks, with the reasons.
     """
 
     def __init__(self, world: World, names: Sequence[str] | None = None) -> None:
@@ -41,21 +41,21 @@ class Trouble:
         self._lines_changed_at = 0.0
         self._is_rough = False
         self.refused_starts: list[str] = []
-        # Copies of nodes' disks, and whose disk was replaced by an empty one or a copy and is not known to be filled.
+        # Backups of the nodes' disks, and the nodes whose disks were replaced and may not have been rebuilt yet.
         self._copies: dict[str, MemoryDisk] = {}
         self._replaced: dict[str, None] = {}
 
     def plan(self, faults: tuple[Fault, ...]) -> None:
-        """Let each fault happen at its time, from now on."""
+        """Schedule the faults. Their times are relative to now."""
         timeline = self._world.timeline
         for fault in faults:
             timeline.at(timeline.now + fault.at, partial(self.apply, fault))
 
     def apply(self, fault: Fault) -> None:
-        """Let one fault happen.
+        """Apply one fault immediately.
 
         Raises:
-            ConfigError: it names a node or a side that is not there.
+            ConfigError: The fault refers to a node or a side that does not exist.
         """
         now, told = self._world.timeline.now, fault.told
         if fault.kind == "partition":
@@ -76,7 +76,7 @@ class Trouble:
             self._to_node(fault.kind, str(told["node"]), fault)
 
     def changed_at(self, nodes: Sequence[str]) -> float:
-        """Return when the last fault happened that concerns ``nodes`` or the ways between them."""
+        """Return the time of the latest fault or topology change that affects ``nodes`` or the links between them."""
         return max(
             self._lines_changed_at,
             self._world.renewed_at,
@@ -85,7 +85,7 @@ class Trouble:
         )
 
     def fix(self) -> None:
-        """End all trouble: heal the network, let everybody run, and start whoever is down."""
+        """Remove all faults: heal the network, repair and resume all machines, and start the nodes that are down."""
         self.apply(Fault(0.0, "heal"))
         for name, process in self._world.processes.items():
             was_full = process.disk.capacity_bytes is not None
@@ -116,12 +116,12 @@ class Trouble:
         return [way for way in ways if way[0] in index and way[1] in index]
 
     def end_moves(self) -> None:
-        """Let time pass until no data are on their way, and everybody is a member again."""
+        """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
         world = self._world
         world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.open_orders or world.is_moving()))
-        # Whoever was told to leave may have done so only by now.
+        # A decommissioned node may only now be completing its departure.
         world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
-        # A member that has yet to hear of that would refuse to take it in again.
+        # A member that has not yet learnt of the departure would reject the node's request to rejoin.
         world.timeline.run(_LEAVING_SECONDS, until=world.is_agreed)
         for name in [each for each in world.names if each not in world.members()]:
             self._join(name)
@@ -129,16 +129,17 @@ class Trouble:
         world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_moving())
 
     def steady_reach(self, name: str, owners: list[str]) -> int:
-        """Return how many of ``owners`` the node ``name`` surely works with, itself included.
+        """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
 
-        0 while things change, and while a disk of those that it can talk to is bad: that one may be asked.
+        Return 0 after a recent fault, or while a reachable owner has a faulty disk, because a request may go to that
+        owner.
         """
         if not self.is_steady(name, owners):
             return 0
         return sum(1 for owner in owners if (owner == name or self._talk(name, owner)) and self._runs(owner))
 
     def is_steady(self, name: str, owners: list[str]) -> bool:
-        """Say whether the node ``name`` works, and nothing changed of late for it and those ``owners`` that it asks."""
+        """Return whether the node and its reachable ``owners`` have healthy disks and have had no recent fault."""
         now, nodes = self._world.timeline.now, [name, *(owner for owner in owners if owner != name)]
         if self._is_rough or now - self.changed_at(nodes) < _STEADY_SECONDS or not self._runs(name):
             return False
@@ -146,13 +147,14 @@ class Trouble:
         return all(self._has_good_disk(each) for each in (name, *reached))
 
     def steady_circle(self, name: str, owners: list[str]) -> bool:
-        """Say whether ``name`` and all ``owners`` surely work with one another."""
+        """Return whether ``name`` and all ``owners`` are healthy and can certainly reach each other."""
         return all(self.steady_reach(each, owners) == len(owners) for each in (name, *owners))
 
     def steady_majority(self, name: str, owners: list[str], seconds: float) -> bool:
-        """Say whether ``name`` and a majority of ``owners`` surely work with one another, and did so for ``seconds``.
+        """Return whether ``name`` and a majority of ``owners`` have been healthy and connected for ``seconds``.
 
-        No other owner may be half there: heard by some of them only, paused, or with a bad disk.
+        Every other owner must be down or completely partitioned from them. A partly reachable owner does not qualify,
+        nor does a reachable owner that is paused or has a faulty disk.
         """
         now, nodes = self._world.timeline.now, dict.fromkeys([name, *owners])
         if self._is_rough or now - self.changed_at(list(nodes)) < seconds:
@@ -174,7 +176,7 @@ class Trouble:
 
     def _runs(self, name: str) -> bool:
         process = self._world.processes[name]
-        # One that has left is to serve nobody.
+        # A node that has left the cluster is not expected to serve requests.
         return process.is_up and not process.is_paused and not process.node.stopping and name in self._world.members()
 
     def _has_good_disk(self, name: str) -> bool:
@@ -247,13 +249,13 @@ class Trouble:
             }[kind](name)  # fmt: skip
 
     def _join(self, name: str) -> None:
-        """Have a node that has left come back."""
+        """Let a decommissioned node rejoin."""
         if name not in self._world.members():
             self._changed[name] = self._world.timeline.now
             self._world.join(name)
 
     def _replace_disk(self, name: str, disk: MemoryDisk) -> None:
-        """End a node and give it another disk, unless a node before it is not ready yet: two lost ones lose data."""
+        """Kill a node and replace its disk. Skip this while another node rebuilds, because two lost disks lose data."""
         processes = self._world.processes
         self._replaced = {
             each: None for each in self._replaced if not (processes[each].is_up and processes[each].node.is_ready())
@@ -264,8 +266,8 @@ class Trouble:
         if processes[name].is_up:
             self._world.kill(name)
         processes[name].disk = disk
-        # That takes time in which the others would refuse a node on an empty disk: a quarter minute for each start, and
-        # for one on a copy 256 of them.
+        # Skip the period in which peers would reject the node. That is 15 s per earlier start for an empty disk, and
+        # 256 times 15 s for a restored backup.
         processes[name].clock.jump_ms(4_000_000)
 
     def note_damage(self, name: str) -> None:

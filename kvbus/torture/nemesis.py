@@ -1,6 +1,6 @@
-"""Fault schedules, drawn from a seed. A schedule is plain data: see :class:`kvbus.torture.plan.Plan`.
+"""The nemesis, which generates fault schedules from a seed. See :class:`kvbus.torture.plan.Plan` for the format.
 
-Every schedule leaves the last second free of new faults; the run itself fixes what is still broken at its end.
+No period of faults begins in the last second of a schedule. The run itself removes the faults that remain at its end.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _QUIET_END_SECONDS = 1.0
 
 
 class Nemesis:
-    """Draws the faults of one run: who is hit, when and how long."""
+    """Generates the faults of one run, with their targets, start times and durations."""
 
     def __init__(self, rng: Random, names: list[str], seconds: float, sites: Sites | None = None) -> None:
         self._rng = rng
@@ -24,7 +24,7 @@ class Nemesis:
         self._end = seconds - _QUIET_END_SECONDS
 
     def partitions(self) -> Iterator[Fault]:
-        """Cut the network in changing ways: lone nodes, halves, bridges, rings, one-way cuts; sometimes flapping."""
+        """Partition the network into isolated nodes, halves, bridges, rings or one-way links, sometimes flapping."""
         rng = self._rng
         for begin, end in self._spells(0.5, 6.0):
             yield Fault(begin, "partition", {"sides": rng.choice(_CUTS)(rng, self._names)})
@@ -35,7 +35,7 @@ class Nemesis:
             yield Fault(end, "heal")
 
     def outages(self) -> Iterator[Fault]:
-        """Cut a data centre off, or end all of its nodes at once."""
+        """Isolate a data centre, or crash all its nodes at once."""
         assert self._sites is not None, "a theme with outages has data centres"
         rng, dcs = self._rng, self._sites.dcs
         for begin, end in self._spells(1.0, 8.0):
@@ -54,7 +54,7 @@ class Nemesis:
                 yield Fault(rounded(end + rng.uniform(0.0, 0.5)), "start", {"node": name})
 
     def bad_lines(self) -> Iterator[Fault]:
-        """Lose, delay, double and reorder messages, up to 30 per cent of them, or hold all of a way."""
+        """Delay messages and drop, duplicate or reorder up to 30 % of them, or clog links completely."""
         rng = self._rng
         for begin, end in self._spells(1.0, 6.0):
             ways = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
@@ -70,7 +70,7 @@ class Nemesis:
             yield Fault(end, "heal")
 
     def crashes(self) -> Iterator[Fault]:
-        """Kill, cut the power of or stop nodes, one or two at a time, and start them again."""
+        """Kill, power off or stop one or two nodes at a time, and restart them."""
         for begin, end in self._spells(0.2, 4.0):
             for name in self._rng.sample(self._names, self._rng.choice([1, 1, 2])):
                 yield self._crash(begin, name)
@@ -86,14 +86,14 @@ class Nemesis:
         return Fault(at, kind, {"node": name})
 
     def pauses(self) -> Iterator[Fault]:
-        """Stop nodes where they stand for up to three seconds, longer than any silence that is waited for."""
+        """Pause nodes for up to three seconds, which can exceed every heartbeat timeout."""
         for begin, end in self._spells(0.1, 3.0):
             name = self._rng.choice(self._names)
             yield Fault(begin, "pause", {"node": name})
             yield Fault(end, "resume", {"node": name})
 
     def clocks(self) -> Iterator[Fault]:
-        """Let clocks run fast or slow and jump by up to ten minutes."""
+        """Change the rates of clocks, and make wall clocks jump by up to ten minutes."""
         rng = self._rng
         for begin, end in self._spells(0.5, 4.0):
             name = rng.choice(self._names)
@@ -102,10 +102,11 @@ class Nemesis:
             yield Fault(end, "run_clock", {"node": name, "rate": 1.0})
 
     def disks(self) -> Iterator[Fault]:
-        """Fill disks, slow them down, and break them so that the node must end.
+        """Fill disks, slow them down, or make their fsyncs fail so that the node must exit.
 
-        A full disk is cured by space alone, by a clean stop or by a kill. A slow sync is the time to die in, and what
-        was written and not synced then must have become safe by the next power cut.
+        After a full disk has space again, the node keeps running, is stopped cleanly or is killed. A node may also be
+        killed during a slow fsync. Its unsynced writes must then become durable before the power failure that follows
+        the restart.
         """
         rng = self._rng
         for begin, end in self._spells(0.5, 4.0):
@@ -128,9 +129,10 @@ class Nemesis:
             yield Fault(rounded(end + 0.1), "start", {"node": name})
 
     def lost_disks(self) -> Iterator[Fault]:
-        """Start nodes anew on an empty disk or an old copy, some of them cut off, each once the last one is ready.
+        """Restart nodes from an empty disk or an old backup, sometimes during a network partition.
 
-        The others keep theirs, so nothing may be lost.
+        A disk is replaced only after the previous node is ready. The other nodes keep their disks, so no data may be
+        lost.
         """
         rng = self._rng
         for name in self._names:
@@ -150,7 +152,7 @@ class Nemesis:
             yield Fault(later, "heal")
 
     def moves(self) -> Iterator[Fault]:
-        """Have data move to other nodes: by new weights, and by nodes that leave and come back with an empty disk."""
+        """Trigger rebalancing by changing weights, and by decommissioning nodes that then rejoin with an empty disk."""
         rng = self._rng
         for begin, end in self._spells(0.2, 2.0):
             name = rng.choice(self._names)
@@ -161,7 +163,7 @@ class Nemesis:
                 yield Fault(end, "join", {"node": name})
 
     def workers(self) -> Iterator[Fault]:
-        """Flush and compact out of turn, let workers die at it, and cut the power while they write."""
+        """Force flushes and compactions, and kill the worker or crash the node while they run."""
         rng = self._rng
         for begin, end in self._spells(0.3, 2.0):
             for name in rng.sample(self._names, rng.choice([1, 2])):
@@ -174,7 +176,7 @@ class Nemesis:
                     yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def blackouts(self) -> Iterator[Fault]:
-        """Slow some disks down and cut everybody's power at once: no promise may rest on a survivor's memory."""
+        """Slow some disks and cut the power of all nodes at once, so that no data survive in memory."""
         rng = self._rng
         for begin, end in self._spells(0.3, 2.0):
             for name in self._names:
@@ -183,7 +185,7 @@ class Nemesis:
                 yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def swizzle(self) -> Iterator[Fault]:
-        """Stop the nodes of a random group one by one, and start them in another order."""
+        """Crash a random subset of the nodes one by one, and restart them in random order."""
         rng = self._rng
         group = rng.sample(self._names, rng.randint(2, max(2, len(self._names) - 1)))
         middle = self._end / 2
@@ -193,7 +195,7 @@ class Nemesis:
             yield Fault(at, "start", {"node": name})
 
     def _spells(self, shortest: float, longest: float) -> Iterator[tuple[float, float]]:
-        """Yield begins and ends of trouble, with quiet between them."""
+        """Yield the start and end times of fault periods, which are separated by quiet periods."""
         at = self._rng.uniform(0.2, 2.0)
         while True:
             end = at + self._rng.uniform(shortest, longest)
@@ -217,7 +219,7 @@ def _halves(rng: Random, names: list[str]) -> str:
 
 
 def _bridge(rng: Random, names: list[str]) -> str:
-    """Two sides that only one node can talk to both of."""
+    """Return two sides with a single bridge node that can reach both."""
     shuffled = rng.sample(names, len(names))
     cut = rng.randint(1, len(names) - 2) if len(names) > 2 else 1
     bridge = [shuffled[-1]] if len(names) > 2 else []
@@ -226,7 +228,7 @@ def _bridge(rng: Random, names: list[str]) -> str:
 
 
 def _ring(rng: Random, names: list[str]) -> str:
-    """Each node talks to its two neighbours only."""
+    """Return a ring in which each node can reach only its two neighbours."""
     ring = rng.sample(names, len(names))
     if len(ring) < 4:
         return rng.choice(names)
@@ -265,14 +267,14 @@ THEMES: dict[str, tuple[str, ...]] = {
     "lost disk": ("lost_disks", "crashes", "partitions"),
     "lost disks": ("lost_disks",),
 }
-"""What goes wrong in each kind of run. Seeds take them in turn."""
+"""The methods of :class:`Nemesis` that each theme uses. Consecutive seeds cycle through the themes."""
 ONLY_CP = ("moves and lost disks", "lost disk", "lost disks")
-"""Where one of two copies may be the only one that was acknowledged, a lost disk loses writes."""
+"""The themes that are CP-only. In AP mode, a lost disk may hold the only replica of an acknowledged write."""
 _PARTITIONS, _RAFT_GROUPS = 4, 2
 
 
 def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 20.0, theme: str | None = None) -> Plan:
-    """Draw the plan that belongs to ``seed``; ``theme`` None takes the seed's own."""
+    """Generate the plan for ``seed``. If ``theme`` is None, the seed selects the theme."""
     themes = [name for name in THEMES if mode == "cp" or name not in ONLY_CP]
     chosen = theme or themes[seed % len(themes)]
     rng = Random(f"plan {seed} {mode} {nodes} {chosen}")
@@ -280,7 +282,8 @@ def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 2
     nemesis = Nemesis(rng, [f"n{number + 1}" for number in range(nodes)], seconds, sites)
     faults = [fault for trouble in THEMES[chosen] for fault in getattr(nemesis, trouble)()] if nodes > 1 else []
     faults.sort(key=lambda fault: fault.at)
-    # Each theme's fourth seed, and so on, has a Raft group for each partition, as clusters have that name no number.
+    # Every fourth seed of a theme has one Raft group per partition, like a cluster that does not set the number of
+    # groups.
     groups = _PARTITIONS if seed // len(themes) % 4 == 3 else _RAFT_GROUPS
     return Plan(
         seed=seed, mode=mode, nodes=nodes, replicas=sum(sites.replicas.values()) if sites else min(3, nodes),

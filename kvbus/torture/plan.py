@@ -1,4 +1,4 @@
-"""What one run does, as plain data: it is drawn from a seed, saved as JSON, shortened by the shrinker and run again."""
+"""Plans, which describe a run as plain data that can be generated from a seed, saved as JSON, shrunk and replayed."""
 
 from __future__ import annotations
 
@@ -60,29 +60,30 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "corrupt_table": {"node": str, "position": float},
     "lose_log_tail": {"node": str, "bytes": int},
 }
-"""The faults there are, and what each is told besides its time. Source: docs/TORTURE.md, "Plans"."""
+"""The fault kinds and their parameters, apart from the time. Source: docs/TORTURE.md, "Plans"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing that happens: when (seconds from the workload's begin), what, and to whom."""
+    """One scheduled fault: its time in seconds from the start of the workload, its kind and its parameters."""
 
     at: float
     kind: str
     told: Mapping[str, object] = field(default_factory=dict[str, object])
 
     def as_map(self) -> dict[str, object]:
-        """Return the fault as it stands in a plan's JSON."""
+        """Return the fault in the form that it has in a plan's JSON."""
         return {"at": self.at, "kind": self.kind, **self.told}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Plan:
-    """One run. ``seconds`` of workload by one client beside each node, about ``rate`` operations a second each.
+    """The description of one run.
 
-    ``keys`` are shared by all clients. ``theme`` names what kind of schedule ``faults`` came from. ``raft_groups`` is
-    how many groups the partitions share in mode ``cp``. With ``sites`` the nodes lie in two data centres, and in mode
-    ``cp`` the last one is a witness in a third.
+    The workload lasts ``seconds``. It has one client per node, and each client issues about ``rate`` operations per
+    second. All clients share ``keys`` keys. ``theme`` names the kind of schedule from which ``faults`` was generated.
+    ``raft_groups`` is the number of Raft groups in mode ``cp``. If ``sites`` is true, the nodes are in two data
+    centres. In mode ``cp``, the last node is then a witness in a third.
 
     A swarm plan has three more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
@@ -118,7 +119,7 @@ class Plan:
         return any(fault.told.get("duplicate") for fault in self.faults)
 
     def laid_out(self) -> Sites | None:
-        """Return which node lies where; None where all are in one place."""
+        """Return the layout of the nodes in data centres, or None if the plan has no layout."""
         if self.layout:
             return Sites.read(self.layout)
         return two_sites(self.nodes, self.mode) if self.sites else None
@@ -132,17 +133,17 @@ class Plan:
 
 
 def two_sites(nodes: int, mode: str) -> Sites:
-    """Lay nodes out in two data centres, and for mode ``cp`` a witness in a third."""
+    """Distribute the nodes over two data centres. In mode ``cp``, place one node as a witness in a third."""
     witnesses = {"north": WITNESS} if mode == "cp" else {}
     holders = nodes - len(witnesses)
     return Sites.of({"east": holders // 2, "west": holders - holders // 2, **witnesses})
 
 
 def read_plan(text: str) -> Plan:
-    """Read a plan from its JSON document.
+    """Parse a plan from JSON.
 
     Raises:
-        ConfigError: it is none; the message names what is wrong.
+        ConfigError: The text is not a valid plan. The message gives the cause.
     """
     try:
         found: object = json.loads(text)
@@ -170,10 +171,10 @@ def read_plan(text: str) -> Plan:
 
 
 def _check_together(plan: Plan) -> None:
-    """See that nodes, sides and chances are such as there are.
+    """Validate the plan's sizes and the nodes, sides and probabilities of its faults.
 
     Raises:
-        ConfigError: one is not; the message names the fault.
+        ConfigError: A value is invalid. The message identifies the field or the fault.
     """
     _check_swarm(plan)
     # A swarm cluster may grow into its replication factor.
@@ -272,7 +273,7 @@ def _fault(number: int, entry: object) -> Fault:
 
 
 def _checked(name: str, value: object, kind: type) -> object:
-    """Return ``value`` if it is of ``kind``; a whole number may stand for a float."""
+    """Validate the type and range of ``value`` and return it. An integer is accepted as a float."""
     if kind is float and type(value) is int:
         value = float(value)
     if type(value) is not kind:

@@ -1,4 +1,4 @@
-"""One run: a world, its clients and its faults, and what the checkers say about the history."""
+"""Runs one plan: builds the simulated cluster, runs the clients under faults, and checks the history."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _LAST_ANSWERS_SECONDS = DEADLINE_MS / 1000 + 1.0
 _REPAIR_SECONDS = 10.0
 _READING_SECONDS = 60.0
 _GRACE_SECONDS = 4.0
-"""How long deleted keys are kept at least: so short that they are forgotten while things go wrong."""
+"""The tombstone grace period. It is short so that tombstone garbage collection runs during the faults."""
 _FAR_BYTES_S = 256 << 10
-"""The bound of repairs between data centres: so low that they have to wait now and then."""
+"""The bandwidth limit for repairs between data centres. It is low so that repairs are sometimes throttled."""
 _SIBLINGS = 4
-"""The cap of siblings: so low that some puts meet it and must be refused, and few enough that the others go on."""
+"""The sibling limit. It is low enough that some puts are rejected, while most still succeed."""
 _HONEST_ERRORS = (
     "timeout",
     "no_quorum",
@@ -46,16 +46,16 @@ _HONEST_ERRORS = (
     "overloaded",
     "too_many_siblings",
 )
-# An add is a read and a write, each with a deadline after which the client waits a little for the node's own word.
+# An add consists of a read and a write. After each deadline, the client waits briefly for the node's own reply.
 _LATEST_ANSWER_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 
 GAPS: Mapping[str, Mapping[str, str]] = {}
-"""What a mode does not promise in this version, by checker, and why."""
+"""The known gaps: for each mode, the checkers that it is not required to pass in this version, with the reasons."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Result:
-    """What came of one run. ``trace_hash`` is equal for equal plans, on every machine and Python."""
+    """The result of one run. Equal plans have the same ``trace_hash`` on every machine and Python version."""
 
     plan: Plan
     verdicts: tuple[Verdict, ...]
@@ -65,13 +65,13 @@ class Result:
     history: History
 
     def failed(self) -> list[Verdict]:
-        """Return the verdicts that break a promise of the mode."""
+        """Return the verdicts that did not pass, except for the known gaps of the mode."""
         gaps = GAPS.get(self.plan.mode, {})
         return [verdict for verdict in self.verdicts if not verdict.passed and verdict.checker not in gaps]
 
 
 def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: None) -> Result:
-    """Run a plan to its end and judge it. ``watch`` is given the world before anything happens in it."""
+    """Run a plan and check the result. ``watch`` receives the simulated cluster before the run starts."""
     is_swarm = plan.theme == SWARM
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
@@ -105,12 +105,12 @@ def _limits(plan: Plan) -> Limits:
 
 
 def _chooses(client: int) -> bool:
-    """Say whether a client goes to the replicas by itself; the others ask the node beside them."""
+    """Return whether a client routes requests to the replicas itself. The other clients use only their own node."""
     return client % 3 == 2
 
 
 class _Scene:
-    """A run in its parts: the workload under trouble, the repair, the final reads."""
+    """The phases of an AP run: the workload under faults, the recovery and the final reads."""
 
     def __init__(self, plan: Plan, world: World) -> None:
         self._plan = plan
@@ -129,7 +129,7 @@ class _Scene:
         return self.recorder.history()
 
     def play(self) -> None:
-        """Let everything happen, up to the final reads."""
+        """Run the plan up to and including the final reads."""
         world, plan = self._world, self._plan
         world.settle()
         if plan.seed % WATCHED_SEEDS == 0:
@@ -143,7 +143,7 @@ class _Scene:
         self._trouble.end_moves()
         world.timeline.run(_REPAIR_SECONDS)
         keys = sorted({operation.key for operation in self.recorder.history().operations})
-        # Before the final reads, which may repair what they read.
+        # Take the digests first, because the final reads may trigger read repair.
         self._digests = self._world.digests("default")
         self._played = self._count()
         whole = {"r": plan.replicas}
@@ -153,7 +153,7 @@ class _Scene:
         self._read([self._reading(shopper, keys, {}) for shopper in self._shoppers])
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Judge what happened."""
+        """Run the checkers."""
         operations = self.recorder.history().operations
         durable = History(operations[: self._read_all])
         usual = History(operations[: self._played] + operations[self._read_all :])
@@ -174,7 +174,7 @@ class _Scene:
         )
 
     def _met_quorums(self) -> History:
-        """Return the operations whose quorums overlapped, by demand or because no target was missed."""
+        """Return the operations whose quorums overlapped, because they were strict or the reply was not degraded."""
         operations = self.recorder.history().operations[: self._played]
         removed = {each.element for each in operations if each.op == "remove"}
         return History(

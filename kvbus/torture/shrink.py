@@ -1,4 +1,4 @@
-"""Shortens a failing plan: fewer faults, less time, fewer clients' operations, with the same verdict at the end."""
+"""The shrinker, which reduces the faults, duration and load of a plan while the same checker still fails."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ StillFails = Callable[[Plan], bool]
 
 
 def shrink(plan: Plan, still_fails: StillFails, *, tries: int = 200) -> tuple[Plan, int]:
-    """Return the shortest failing plan that was found with at most ``tries`` runs, and how many were made.
+    """Return the smallest failing plan that was found in at most ``tries`` runs, and the number of runs made.
 
-    Faults go first, in ever smaller groups (delta debugging: Zeller and Hildebrandt, 2002), then time and load.
+    Faults are removed first, in ever smaller groups (delta debugging: Zeller and Hildebrandt, 2002). The duration and
+    the load are reduced next.
     """
     search = _Search(still_fails, tries)
     best = plan
@@ -29,19 +30,19 @@ def shrink(plan: Plan, still_fails: StillFails, *, tries: int = 200) -> tuple[Pl
 
 
 def fails_alike(checker: str) -> StillFails:
-    """Return the question whether a plan still fails at ``checker``."""
+    """Return a predicate that runs a plan and reports whether ``checker`` still fails."""
     return lambda plan: any(verdict.checker == checker and not verdict.passed for verdict in run_plan(plan).verdicts)
 
 
 class _Search:
-    """Counts the runs that are left; with none left nothing fails any more."""
+    """A search with a budget of runs. Once the budget is exhausted, every candidate counts as passing."""
 
     def __init__(self, still_fails: StillFails, tries: int) -> None:
         self._still_fails = still_fails
         self.left = tries
 
     def fewer_faults(self, plan: Plan) -> Plan:
-        """Leave out runs of faults while the plan still fails, halving their length."""
+        """Remove consecutive groups of faults while the plan still fails, and halve the group size after each pass."""
         size = len(plan.faults)
         while size:
             start = 0
@@ -56,7 +57,7 @@ class _Search:
         return plan
 
     def less_time(self, plan: Plan) -> Plan:
-        """Shorten the workload, then let fewer keys and a lower rate do."""
+        """Halve the duration while the plan still fails, and then try fewer keys and a lower rate."""
         while plan.seconds / 2 >= _SHORTEST_SECONDS:
             seconds = plan.seconds / 2
             shorter = replace(plan, seconds=seconds, faults=tuple(each for each in plan.faults if each.at <= seconds))

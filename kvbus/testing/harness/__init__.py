@@ -1,1 +1,1 @@
-"""Clusters under test: one type for real processes and for the simulated world."""
+"""The test harness: one interface for clusters of real processes and for simulated clusters."""

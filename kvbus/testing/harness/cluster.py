@@ -1,4 +1,4 @@
-"""What a test may do to a cluster, real or simulated: the type of the fixture ``kvbus_cluster``."""
+"""The interface of the ``kvbus_cluster`` fixture, which is shared by real and simulated clusters."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from kvbus.testing.recorder import Recorder
 
 PATIENCE_SECONDS = 30.0
 _MOVING_SECONDS = 120.0
-"""Data move in the background, and slowly where the machine is busy."""
+"""The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
 
 
 class NotConverged(AssertionError):
-    """The replicas still differed, or a node was not linked, when the time was up; the message says which."""
+    """A wait timed out, for example because replicas differed or a link was down. The message gives the cause."""
 
 
 class Trouble:
-    """Something that is wrong until :meth:`end`, or until the end of a ``with`` block."""
+    """An injected fault that stays active until :meth:`end` is called or its ``with`` block exits."""
 
     def __init__(self, end: Callable[[], None]) -> None:
         self._end: Callable[[], None] | None = end
 
     def end(self) -> None:
-        """Mend it; a second call does nothing."""
+        """Remove the fault. Further calls have no effect."""
         if self._end is not None:
             self._end()
             self._end = None
@@ -48,9 +48,13 @@ class Trouble:
 
 
 class Cluster(ABC):
-    """A cluster under test. Nodes are called ``n1``, ``n2`` …; what a test breaks is repaired after it.
+    """A cluster under test, with nodes named ``n1``, ``n2`` and so on.
 
-    Trouble is in force from the call on: use it as a context manager, or end it by hand.
+    A fault is active as soon as the method that injects it returns. Use the result as a context manager, or call its
+    ``end`` method. Faults do not outlast the test.
+
+    Args:
+        names: The names of the initial nodes.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -63,31 +67,59 @@ class Cluster(ABC):
     def client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> BlockingOperations:
-        """Open a blocking client: of the node ``name``, whose side of a cut it shares, or of all nodes."""
+        """Open a blocking client.
+
+        Args:
+            name: The only node that the client connects to. The client is on that node's side of a network partition.
+                None connects to all nodes.
+            keyspace: The default keyspace of the client.
+            deadline_ms: The default timeout of a request, in milliseconds.
+
+        Returns:
+            The client.
+        """
 
     def recorded_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> RecordingClient:
-        """Open a client that writes down all it asks and is told, for :meth:`history`."""
+        """Open a blocking client that records all its operations for :meth:`history`.
+
+        Args:
+            name: The only node that the client connects to. None connects to all nodes.
+            keyspace: The default keyspace of the client.
+            deadline_ms: The default timeout of a request, in milliseconds.
+
+        Returns:
+            The recording client.
+        """
         self._recorded += 1
         client = self.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
         return RecordingClient(client, self.recorder, self.now, self._recorded, name)
 
     def history(self) -> History:
-        """Return what the recorded clients did, as the checkers of :mod:`kvbus.testing` take it."""
+        """Return the operations of all recording clients, as input for the checkers in :mod:`kvbus.testing`."""
         return self.recorder.history()
 
     def save_history(self, path: str | Path) -> None:
-        """Write the history to a file for ``kvbus check-history``."""
+        """Write the history to a file that ``kvbus check-history`` can read.
+
+        Args:
+            path: The file to write.
+        """
         write_history(self.history(), Path(path))
 
     def partition(self, text: str) -> Trouble:
-        """Cut the network: ``"n1 | n2,n3"``; see :mod:`kvbus.core.faults.partition_spec` for bridges and one-way cuts.
+        """Create a network partition.
 
-        The name of a data centre stands for its nodes: ``"east | west"``.
+        Args:
+            text: The sides, such as ``"n1 | n2,n3"``. The name of a data centre selects all its nodes, as in ``"east |
+                west"``. See :mod:`kvbus.core.faults.partition_spec` for bridges and one-way network partitions.
+
+        Returns:
+            The active fault.
 
         Raises:
-            ConfigError: the text names no cut.
+            ConfigError: ``text`` does not describe a network partition.
         """
         ways = parted_ways(spelt_out(text, self._dcs()), self.names)
         cut = Trouble(lambda: self._end_cut(cut))
@@ -100,38 +132,68 @@ class Cluster(ABC):
         return cut
 
     def one_way(self, sender: str, receivers: str) -> Trouble:
-        """Lose what ``sender`` sends to ``receivers`` (``"n2,n3"``); their answers pass."""
+        """Create a one-way network partition. Traffic in the opposite direction is not blocked.
+
+        Args:
+            sender: The node whose messages are dropped.
+            receivers: The nodes that no longer receive them, such as ``"n2,n3"``.
+
+        Returns:
+            The active fault.
+        """
         return self.partition(f"{sender} -> {receivers}")
 
     def heal(self) -> None:
-        """End every cut."""
+        """Heal all network partitions."""
         self._cuts.clear()
         self._heal()
 
     @abstractmethod
     def kill(self, name: str) -> None:
-        """End a node at once, as a crash would (SIGKILL)."""
+        """Crash a node (SIGKILL).
+
+        Args:
+            name: The node to kill.
+        """
 
     @abstractmethod
     def stop(self, name: str) -> None:
-        """Stop a node cleanly, and wait until it has ended."""
+        """Shut a node down cleanly, and wait until it has exited.
+
+        Args:
+            name: The node to stop.
+        """
 
     @abstractmethod
     def start(self, name: str) -> None:
-        """Start a node that was killed or stopped; it is linked again after :meth:`wait_linked`."""
+        """Start a node that was killed or stopped. Call :meth:`wait_linked` to wait for its peer links.
+
+        Args:
+            name: The node to start.
+        """
 
     def restart(self, name: str) -> None:
-        """Stop a node if it runs, start it and wait until all are linked."""
+        """Stop a node if it is running, start it, and wait until all peer links are up.
+
+        Args:
+            name: The node to restart.
+
+        Raises:
+            NotConverged: The wait timed out.
+        """
         if self.is_up(name):
             self.stop(name)
         self.start(name)
         self.wait_linked()
 
     def add(self) -> str:
-        """Have another node join, and wait until it holds its share of the data; return its name.
+        """Add a node, and wait until rebalancing has finished.
+
+        Returns:
+            The name of the new node.
 
         Raises:
-            NotConverged: the time was up.
+            NotConverged: The wait timed out.
         """
         name = self._join()
         self.names.append(name)
@@ -140,11 +202,16 @@ class Cluster(ABC):
         return name
 
     def leave(self, name: str) -> None:
-        """Have the others take over all that a node holds, and then end it; clients of that node alone end with it.
+        """Decommission a node, wait until rebalancing has finished, and stop the node.
+
+        Clients that are connected only to this node can no longer be used.
+
+        Args:
+            name: The node to decommission.
 
         Raises:
-            BadRequest: fewer nodes would stay than there are copies of each key.
-            NotConverged: the time was up.
+            BadRequest: The number of nodes would fall below the replication factor.
+            NotConverged: The wait timed out.
         """
         client = self.client(next((each for each in self.names if each != name and self.is_up(each)), name))
         client.admin("leave", {"name": name})
@@ -154,56 +221,83 @@ class Cluster(ABC):
 
     @abstractmethod
     def is_up(self, name: str) -> bool:
-        """Say whether a node's process is there, paused or not."""
+        """Return whether a node's process exists, even if it is paused.
+
+        Args:
+            name: The node to query.
+        """
 
     def pause(self, name: str) -> Trouble:
-        """Stop a node where it stands (SIGSTOP) until the end of the block."""
+        """Pause a node (SIGSTOP).
+
+        Args:
+            name: The node to pause.
+
+        Returns:
+            The active fault. Ending it resumes the node.
+        """
         self._pause(name)
         return Trouble(lambda: self.resume(name))
 
     @abstractmethod
     def resume(self, name: str) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node.
+
+        Args:
+            name: The node to resume.
+        """
 
     @abstractmethod
     def sleep(self, seconds: float) -> None:
-        """Let time pass: real, or virtual."""
+        """Sleep in real time, or advance the virtual time of a simulated cluster.
+
+        Args:
+            seconds: The duration.
+        """
 
     @abstractmethod
     def now(self) -> float:
-        """Return the history's clock, in seconds."""
+        """Return the current time on the clock that the history uses, in seconds."""
 
     def wait_linked(self, timeout_s: float = PATIENCE_SECONDS) -> None:
-        """Wait until every node is up and linked to every other one: due after every cut, pause and start.
+        """Wait until every node is up and has a link to every other node.
+
+        Call this after healing a network partition, resuming a node or starting a node.
+
+        Args:
+            timeout_s: The maximum wait, in seconds.
 
         Raises:
-            NotConverged: the time was up.
+            NotConverged: The wait timed out.
         """
         self._wait(self._unlinked, timeout_s)
 
     def wait_converged(self, timeout_s: float = PATIENCE_SECONDS) -> None:
-        """Wait until every node is linked and all replicas hold the same.
+        """Wait until all peer links are up and all replicas hold the same data.
+
+        Args:
+            timeout_s: The maximum wait, in seconds.
 
         Raises:
-            NotConverged: the time was up; the message says which partitions differ, and where.
+            NotConverged: The wait timed out. The message lists the partitions that differ and their nodes.
         """
         self._wait(lambda: self._unlinked() or self._differing(), timeout_s)
 
     @abstractmethod
     def close(self) -> None:
-        """End the cluster and all that belongs to it."""
+        """Stop the cluster and release its resources."""
 
     @abstractmethod
     def _join(self) -> str:
-        """Start another node, and wait until it is a member; return its name."""
+        """Start a new node, wait until it is a member, and return its name."""
 
     @abstractmethod
     def _part(self, name: str) -> None:
-        """End a node that is no member any more."""
+        """Stop a node that has left the cluster."""
 
     @abstractmethod
     def _dcs(self) -> Mapping[str, str]:
-        """Return each node's data centre; nothing where the cluster has but one."""
+        """Return the data centre of each node. The result may be empty if there is only one data centre."""
 
     @abstractmethod
     def _cut(self, ways: Sequence[Way]) -> None: ...
@@ -216,24 +310,24 @@ class Cluster(ABC):
 
     @abstractmethod
     def _wait(self, flaw: Callable[[], str], timeout_s: float) -> None:
-        """Let time pass until ``flaw`` returns no text; raise :class:`NotConverged` with the last one."""
+        """Wait until ``flaw`` returns an empty string. On timeout, raise :class:`NotConverged` with its last result."""
 
     @abstractmethod
     def _unlinked(self) -> str:
-        """Say which nodes are down or not linked; nothing if all are."""
+        """Describe a node or link that is down. Return an empty string if all are up."""
 
     @abstractmethod
     def _stats(self, name: str) -> Mapping[str, object]:
         """Return a node's counters and gauges."""
 
     def _learning(self) -> str:
-        """Say which nodes do not count towards majorities, as their data are new; nothing if all do."""
+        """Describe the nodes that are still Raft learners. Return an empty string if there are none."""
         found = [name for name in self.names if self._stats(name).get("cp_learners")]
         return f"{', '.join(found)} must first get all CP data" if found else ""
 
     @abstractmethod
     def _differing(self) -> str:
-        """Say which partitions' replicas differ; nothing if none do."""
+        """Describe the partitions whose replicas differ. Return an empty string if there are none."""
 
     def _end_cut(self, cut: Trouble) -> None:
         if self._cuts.pop(cut, None) is not None:
@@ -243,7 +337,7 @@ class Cluster(ABC):
 
 
 def _moving(client: BlockingOperations, leaving: str | None = None) -> str:
-    """Say what is still to move, or that ``leaving`` is still a member; nothing if all is done."""
+    """Describe pending rebalancing, or report that ``leaving`` is still a member. Return "" when both are done."""
     topology = client.topology()
     if moving := cast("Sequence[object]", topology["moving"]):
         return f"{len(moving)} replicas are still to move"

@@ -1,4 +1,4 @@
-"""A cluster of real processes on loopback behind the fixture."""
+"""The fixture's implementation for real node processes, which listen on the loopback interface."""
 
 from __future__ import annotations
 
@@ -25,10 +25,19 @@ _STEADY_SECONDS = 0.5
 
 
 class RealCluster(Cluster):
-    """Node processes in a temporary folder. Cuts are made inside the nodes; clients reach every node.
+    """A cluster of node processes in a temporary directory.
+
+    The nodes themselves enforce network partitions, so clients can always reach every node.
+
+    Args:
+        nodes: The number of nodes, or their layout in data centres.
+        keyspaces: The settings of each keyspace, as in a configuration file.
+        secure: Whether to start a secured cluster.
+        delay_ms: The round-trip time between data centres, in milliseconds.
 
     Raises:
-        ConfigError, StartError: a keyspace's settings are wrong, or a node did not start.
+        ConfigError: The settings of a keyspace are invalid.
+        StartError: A node did not start.
     """
 
     def __init__(
@@ -55,16 +64,16 @@ class RealCluster(Cluster):
 
     @property
     def addresses(self) -> list[str]:
-        """The nodes' client addresses, ``tcp://host:port``, for code with sockets of its own."""
+        """The client addresses of the nodes, as ``tcp://host:port``, for code that opens its own connections."""
         return [node.client for node in self._processes.nodes.values()]
 
     @property
     def key(self) -> str:
-        """The key file of a client that may do all; empty where the cluster has no keys."""
+        """The credentials file of a client with full access, or an empty string if the cluster is not secured."""
         return self._processes.key
 
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
-        """Open a blocking client: of the node ``name`` alone, or of all nodes; it is closed with the cluster."""
+        """Open a blocking client that is closed with the cluster. See :meth:`Cluster.client`."""
         if name is not None:
             self._node(name)
             client = self._processes.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
@@ -76,21 +85,30 @@ class RealCluster(Cluster):
     def async_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> AsyncClient:
-        """Open an asyncio client: of the node ``name`` alone, or of all; use it with ``async with``."""
+        """Open an asyncio client.
+
+        Args:
+            name: The only node that the client connects to. None connects to all nodes.
+            keyspace: The default keyspace of the client.
+            deadline_ms: The default timeout of a request, in milliseconds.
+
+        Returns:
+            The client, for use with ``async with``.
+        """
         addresses = self.addresses if name is None else self._node(name).client
         routing: Routing = "topology" if name is None else "direct"
         return AsyncClient(addresses, keyspace=keyspace, deadline_ms=deadline_ms, routing=routing, key=self.key)
 
     def kill(self, name: str) -> None:
-        """End a node at once (SIGKILL)."""
+        """Crash a node (SIGKILL)."""
         self._node(name).kill()
 
     def stop(self, name: str) -> None:
-        """Stop a node cleanly (SIGTERM), and wait until it has ended."""
+        """Shut a node down cleanly (SIGTERM), and wait until it has exited."""
         self._node(name).stop()
 
     def start(self, name: str) -> None:
-        """Start a node that was killed or stopped, and wait until it serves; cuts that are in force hold for it."""
+        """Start a node, wait until it serves requests, and apply the active network partitions to it."""
         self._node(name)
         self._processes.launch(name)
         self._wait(lambda: self._unready(name), _START_SECONDS)
@@ -99,18 +117,18 @@ class RealCluster(Cluster):
             self._cut(ways)
 
     def is_up(self, name: str) -> bool:
-        """Say whether a node's process is there, paused or not."""
+        """Return whether a node's process exists, even if it is paused."""
         return self._node(name).is_running()
 
     def resume(self, name: str) -> None:
-        """Let a paused node go on (SIGCONT), under the cuts that are in force now."""
+        """Resume a paused node (SIGCONT), and apply the active network partitions to it."""
         self._node(name).resume()
         self._heal()
         for ways in self._cuts.values():
             self._cut(ways)
 
     def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep in real time."""
         sleep(seconds)
 
     def now(self) -> float:
@@ -118,7 +136,7 @@ class RealCluster(Cluster):
         return monotonic()
 
     def close(self) -> None:
-        """Close the clients, end the nodes and remove their data."""
+        """Close the clients, stop the nodes and delete their data."""
         try:
             for client in self._clients:
                 client.close()
@@ -175,7 +193,7 @@ class RealCluster(Cluster):
         return self._unsteady()
 
     def _unsteady(self) -> str:
-        """Say whether links were lost a moment ago: a node that stood still does not yet know what it has lost."""
+        """Report whether a link was lost recently. A node that was paused needs time to detect its lost links."""
         try:
             lost = tuple(self._stats(name)["links_lost_total"] for name in self.names)
         except ClientError as error:

@@ -1,4 +1,4 @@
-"""A client that writes down what it asks and what it is told, as a history."""
+"""A client wrapper that records operations and their outcomes in a history."""
 
 from __future__ import annotations
 
@@ -18,13 +18,20 @@ R = TypeVar("R", GetReply, PutReply)
 
 
 class RecordingClient:
-    """Wraps a blocking client. Two kinds of use, each with its model:
+    """A blocking client that records its operations. It supports two models:
 
-    - ``put``, ``get``, ``delete`` and, in a CP keyspace, ``cas`` record a register;
-    - ``add`` and ``elements`` record a set that is kept in one key: concurrent adds become siblings, whose union the
-      next add writes. Elements are text without the character U+001F.
+    - ``put``, ``get``, ``delete`` and, in a CP keyspace, ``cas`` record the history of a register.
+    - ``add`` and ``elements`` record the history of a set that is stored under one key. Concurrent adds create
+      siblings, and the next add writes their union. Elements must be text without the character U+001F.
 
-    ``clock`` gives seconds, ``number`` is the client's in the history, ``node`` the one that it asks.
+    Errors are recorded and then raised again.
+
+    Args:
+        client: The client that sends the requests.
+        recorder: The recorder that collects the history.
+        clock: Returns the current time in seconds.
+        number: The number that identifies this client in the history.
+        node: The node that receives the requests, if the client uses only one.
     """
 
     def __init__(
@@ -42,24 +49,62 @@ class RecordingClient:
         self._node = node
 
     def put(self, key: bytes, value: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
-        """Put, as :meth:`kvbus.Client.put`."""
+        """Call :meth:`kvbus.Client.put` and record the operation.
+
+        Args:
+            key: The key to write.
+            value: The value to store.
+            ctx: The causal context from an earlier reply.
+            **options: Passed to the client.
+
+        Returns:
+            The client's reply.
+        """
         entry = self._recorder.begin(
             self._clock(), self._number, "put", _text(key), value=_text(value), node=self._node
         )
         return self._ended(entry, lambda: self.client.put(key, value, ctx=ctx, **options))
 
     def get(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
-        """Get, as :meth:`kvbus.Client.get`; ``final`` marks a read when everything is healed."""
+        """Call :meth:`kvbus.Client.get` and record the operation.
+
+        Args:
+            key: The key to read.
+            final: Whether this is a final read, made after the cluster has recovered.
+            **options: Passed to the client.
+
+        Returns:
+            The client's reply.
+        """
         entry = self._recorder.begin(self._clock(), self._number, "get", _text(key), node=self._node, final=final)
         return self._ended(entry, lambda: self.client.get(key, **options), found=lambda reply: reply.values)
 
     def delete(self, key: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
-        """Delete, as :meth:`kvbus.Client.delete`."""
+        """Call :meth:`kvbus.Client.delete` and record the operation.
+
+        Args:
+            key: The key to delete.
+            ctx: The causal context from an earlier reply.
+            **options: Passed to the client.
+
+        Returns:
+            The client's reply.
+        """
         entry = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
         return self._ended(entry, lambda: self.client.delete(key, ctx=ctx, **options))
 
     def cas(self, key: bytes, value: bytes | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
-        """Write only if the key is still at revision ``rev``, as :meth:`kvbus.Client.cas`."""
+        """Call :meth:`kvbus.Client.cas` and record the operation.
+
+        Args:
+            key: The key to write.
+            value: The value to store. None deletes the key.
+            rev: The revision that the key must have, or 0 if the key must not exist.
+            **options: Passed to the client.
+
+        Returns:
+            The client's reply.
+        """
         text = None if value is None else _text(value)
         entry = self._recorder.begin(
             self._clock(), self._number, "cas", _text(key), value=text, expected=rev, node=self._node
@@ -67,7 +112,16 @@ class RecordingClient:
         return self._ended(entry, lambda: self.client.cas(key, value, rev=rev, **options))
 
     def add(self, key: bytes, element: bytes, **options: Unpack[WriteOptions]) -> PutReply:
-        """Add an element to the set at ``key``: read its siblings, write their union and the element."""
+        """Add an element to a set by reading its siblings and writing their union with the element.
+
+        Args:
+            key: The key that holds the set.
+            element: The element to add.
+            **options: Passed to the client.
+
+        Returns:
+            The reply to the write.
+        """
         entry = self._recorder.begin(
             self._clock(), self._number, "add", _text(key), element=_text(element), node=self._node
         )
@@ -78,7 +132,16 @@ class RecordingClient:
         return self._ended(entry, lambda: self.client.modify(key, union, **options))
 
     def elements(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> list[bytes]:
-        """Return the sorted elements of the set at ``key``; ``final`` marks a read when everything is healed."""
+        """Read a set and record the operation.
+
+        Args:
+            key: The key that holds the set.
+            final: Whether this is a final read, made after the cluster has recovered.
+            **options: Passed to the client.
+
+        Returns:
+            The sorted elements.
+        """
         entry = self._recorder.begin(self._clock(), self._number, "read", _text(key), node=self._node, final=final)
         reply = self._ended(entry, lambda: self.client.get(key, **options), found=lambda got: _elements(got.values))
         return _elements(reply.values)
@@ -99,7 +162,7 @@ class RecordingClient:
         try:
             reply = ask()
         except ClientError as error:
-            # A conflict tells the present revision.
+            # A conflict error carries the key's current revision.
             rev = cast("int | None", error.details.get("rev"))
             outcome: Outcome = "failed" if error.definite else "unknown"
             self._recorder.end(entry, self._clock(), outcome, error=error.code, rev=rev)

@@ -1,4 +1,4 @@
-"""A cluster in virtual time behind the fixture: seconds pass in no time, and a seed repeats everything."""
+"""The fixture's implementation for simulated clusters, which run in virtual time and are reproducible by seed."""
 
 from __future__ import annotations
 
@@ -19,10 +19,15 @@ _START_SECONDS = 30.0
 
 
 class SimulatedCluster(Cluster):
-    """A world as a cluster under test. A call of a client lets virtual time pass until its reply.
+    """A simulated cluster under test. Each client call advances virtual time until its reply arrives.
 
-    ``keyspaces`` are as in a configuration; ``seed`` decides every delay. ``world`` gives the rest: clocks, disks,
-    lossy lines.
+    The ``world`` attribute provides further faults for clocks, disks and lossy links.
+
+    Args:
+        nodes: The number of nodes, or their layout in data centres.
+        keyspaces: The keyspaces by name.
+        seed: The random seed, which determines every delay.
+        delay_ms: The round-trip time between data centres, in milliseconds.
     """
 
     def __init__(
@@ -39,10 +44,10 @@ class SimulatedCluster(Cluster):
 
     @property
     def addresses(self) -> list[str]:
-        """There are none.
+        """Not available, because a simulated cluster has no sockets.
 
         Raises:
-            ConfigError: always.
+            ConfigError: On every access.
         """
         raise ConfigError(
             "the simulated cluster has no sockets; code with sockets of its own needs a real one: "
@@ -52,18 +57,18 @@ class SimulatedCluster(Cluster):
     def client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> SimClient:
-        """Open a blocking client: of the node ``name``, whose side of a cut it shares, or of all nodes."""
+        """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
         return self.world.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
 
     def kill(self, name: str) -> None:
-        """End a node at once, as SIGKILL does; ``world.lose_power`` is worse."""
+        """Crash a node as SIGKILL does. Use ``world.lose_power`` to lose unsynced writes as well."""
         self._check(name)
         self.world.kill(name)
 
     def stop(self, name: str) -> None:
-        """Stop a node cleanly, and wait until it has ended."""
+        """Shut a node down cleanly, and wait until it has exited."""
         self._check(name)
         self.world.stop(name)
         self._wait(lambda: f"{name} did not stop" if self.is_up(name) else "", 10.0)
@@ -74,16 +79,16 @@ class SimulatedCluster(Cluster):
         self.world.start(name)
 
     def is_up(self, name: str) -> bool:
-        """Say whether a node's process is there, paused or not."""
+        """Return whether a node's process exists, even if it is paused."""
         self._check(name)
         return self.world.processes[name].is_up
 
     def resume(self, name: str) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node."""
         self.world.resume(name)
 
     def sleep(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Advance the virtual time."""
         if not 0 <= seconds < inf:
             raise ValueError(f"sleep takes a number of seconds, not {seconds}")
         self.world.timeline.run(seconds)
@@ -93,7 +98,7 @@ class SimulatedCluster(Cluster):
         return self.world.timeline.now
 
     def close(self) -> None:
-        """Nothing is left of a world that nobody holds."""
+        """Do nothing, because a simulated cluster holds no external resources."""
 
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"

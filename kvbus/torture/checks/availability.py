@@ -1,4 +1,4 @@
-"""Which operations a mode that stays available must answer: writes, and reads where its side surely held a copy."""
+"""The AP availability check: writes must succeed, and so must reads that can certainly reach a replica."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ _WRITES = ("put", "add")
 
 
 class ReachRecorder(Recorder):
-    """A recorder that also notes which operations had to be answered.
+    """A recorder that also tracks which operations the cluster was required to answer.
 
-    Such an operation began and ended in one steady state of what concerns its node and the key's owners. A read's node
-    worked with an owner; where there are demands, all of them worked with one another. Final reads owe nothing, nor
-    does what waits for an earlier operation of its client on the same key.
+    An operation is required only if its node and the key's owners were in the same steady state from its start to its
+    end. A read also needs a working link from its node to an owner. An operation with a strict quorum needs working
+    links between all of these nodes.
+
+    Final reads are exempt. So are operations that wait behind an earlier operation of the same client on the same key.
     """
 
     def __init__(self, world: World, trouble: Trouble, header: Mapping[str, object]) -> None:
@@ -35,11 +37,11 @@ class ReachRecorder(Recorder):
 
     @property
     def open_count(self) -> int:
-        """Return how many operations have not ended."""
+        """The number of operations in flight."""
         return len(self._open)
 
     def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[Asked]) -> int:
-        """Record that a client asks; see :meth:`Recorder.begin`."""
+        """Record the invocation of an operation. See :meth:`Recorder.begin`."""
         earlier = [self._operations[number] for number in self._open]
         number = super().begin(at, client, op, key, **asked)
         node = asked.get("node")
@@ -51,11 +53,11 @@ class ReachRecorder(Recorder):
         return number
 
     def concerned(self, key: str) -> list[str]:
-        """Return the nodes whose state decides what can be answered about a key."""
+        """Return the nodes on which the availability of a key depends."""
         return self._world.owners("default", key.encode())
 
     def is_owed(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
-        """Say whether an operation that ``node`` is asked for now has to be answered, if nothing changes meanwhile."""
+        """Return whether an operation sent to ``node`` now must be answered, provided that no fault intervenes."""
         trouble = self._trouble
         if key.startswith(FIRM_KEYS):
             return trouble.steady_circle(node, owners)
@@ -64,7 +66,7 @@ class ReachRecorder(Recorder):
     def end(
         self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **told: Unpack[Told]
     ) -> Operation:
-        """Record what the client was told; see :meth:`Recorder.end`."""
+        """Record the completion of an operation. See :meth:`Recorder.end`."""
         operation = super().end(number, at, outcome, found=found, **told)
         owed = self._since.pop(number, None)
         if owed is not None and owed[1] == self._trouble.changed_at(owed[0]):
@@ -76,7 +78,7 @@ class ReachRecorder(Recorder):
         return operation
 
     def reach(self) -> Verdict:
-        """Judge the operations that had to be answered."""
+        """Check that at least 99.9 % of the required operations were answered."""
         share = self._given / self._owed if self._owed else 1.0
         reason = f"{self._given} of {self._owed} operations that had to be answered were answered"
         details = tuple(f"{operation.key}: {operation.describe()}" for operation in self._refused[:5])

@@ -1,4 +1,4 @@
-"""What every mode promises, whatever its clients do: nodes start, errors are honest, each operation has an outcome."""
+"""Invariants of every mode and workload: nodes restart, errors are expected ones, and all operations complete."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.torture.fault_injector import Trouble
 
 
 def started(world: World, trouble: Trouble) -> Verdict:
-    """Judge that nodes started from what their disks held."""
+    """Check that every node recovered from its disk without unexplained corruption."""
     for name in world.names:
         trouble.note_damage(name)
     refused = trouble.refused_starts
@@ -20,7 +20,7 @@ def started(world: World, trouble: Trouble) -> Verdict:
 
 
 def settled(world: World) -> Verdict:
-    """Judge that no node keeps an operation that nobody waits for."""
+    """Check that no node still has operations in flight after the clients have finished."""
     left = {name: process.node.pending() for name, process in world.processes.items() if process.is_up}
     open_at = [f"{name} still has {count} operations in flight" for name, count in left.items() if count]
     reason = "; ".join(open_at) or "no node kept an operation that nobody waits for"
@@ -28,14 +28,14 @@ def settled(world: World) -> Verdict:
 
 
 def honest(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
-    """Judge that every error is one of ``errors``."""
+    """Check that every error code is in ``errors``."""
     odd = [each for each in operations if each.error is not None and each.error not in errors]
     reason = f"{odd[0].key}: {odd[0].describe()}" if odd else "every error was one that faults explain"
     return Verdict(checker="honest", ok=not odd, reason=reason, judged=len(operations))
 
 
 def answered(operations: Sequence[Operation], latest_seconds: float) -> Verdict:
-    """Judge that every operation had an outcome within ``latest_seconds``."""
+    """Check that every operation completed within ``latest_seconds``."""
     late = [each for each in operations if each.end is None or each.end - each.start > latest_seconds]
     reason = f"{late[0].key}: {late[0].describe()}" if late else "every operation had an outcome in time"
     return Verdict(checker="answered", ok=not late, reason=reason, judged=len(operations))

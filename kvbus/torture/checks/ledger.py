@@ -1,4 +1,4 @@
-"""What clients were shown and what they replaced: promises about values, which a history of elements does not tell."""
+"""Checks on the values that clients read and replaced, which a history of set elements cannot express."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from kvbus.testing.verdict import Verdict
 _LINES = 5
 
 Entries: TypeAlias = dict[str, dict[str, None]]
-"""Texts by key, each once, in the order in which they came."""
+"""For each key, an insertion-ordered set of strings."""
 
 
 class Ledger:
-    """Keeps what the clients of a run know of their shared sets, and judges it against the final reads.
+    """Tracks the clients' reads and overwrites of shared sets, and checks them against the final reads.
 
-    Elements are only ever added, and no value is written twice, as each holds an element of its own.
+    Elements are never removed. Every written value is unique, because each contains a new element.
     """
 
     def __init__(self) -> None:
@@ -26,20 +26,20 @@ class Ledger:
         self._final_values: Entries = {}
 
     def shown(self, key: str, values: Sequence[bytes], elements: Iterable[str], *, is_final: bool = False) -> None:
-        """Note what a read answered. A final one asked all replicas when everything was repaired."""
+        """Record the result of a read. A final read is one of all replicas, made after the cluster has recovered."""
         _add(self._final_elements if is_final else self._shown, key, elements)
         if is_final:
             _add(self._final_values, key, map(bytes.decode, values))
 
     def replaced(self, key: str, values: Iterable[bytes]) -> None:
-        """Note the values that the author of an acknowledged put had seen."""
+        """Record the values that a client had seen before its acknowledged put."""
         _add(self._replaced, key, map(bytes.decode, values))
 
     def verdicts(self, *, doubled: bool) -> tuple[Verdict, Verdict]:
-        """Judge that what was shown stayed, for it was on a disk, and that what was replaced is gone.
+        """Check that elements are durable once they have been read, and that replaced values are gone.
 
-        Where messages are ``doubled`` a value may have a second version that its replacer never saw: see
-        :attr:`kvbus.torture.plan.Plan.doubles`.
+        The second check is skipped if messages are ``doubled``. A value may then have a second version that the
+        replacing client never saw. See :attr:`kvbus.torture.plan.Plan.doubles`.
         """
         vanished = [
             f"{key}: a read showed {element}, and it is gone"

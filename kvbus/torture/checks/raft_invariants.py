@@ -1,4 +1,4 @@
-"""Looks into the nodes all the time: what Raft promises in every moment, not only in what clients are told."""
+"""Raft safety invariants, which are checked by polling the internal state of the nodes throughout a run."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ class _Grouped(Protocol):
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """The node's replicas, by their groups' numbers."""
+        """The node's replicas, by Raft group number."""
         ...
 
 
 class RaftGroups:
-    """Notes where a term has two leaders, and where a leader counts on entries that a replica does not have."""
+    """Detects terms with two leaders, and followers whose logs end before their match index on the leader."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -45,7 +45,8 @@ class RaftGroups:
                     self._doubled.append(f"group {number}, term {term}: both {first} and {name} lead")
                 for peer, follower in group.lead.followers.items():
                     replica = groups.get(name_of(peer), {}).get(number)
-                    # One that has lost entries says so by a greater number; its leader may not have heard it yet.
+                    # A replica that has lost entries announces this with a higher learner number, which its leader may
+                    # not have received yet.
                     if replica is None or replica.log.learner > follower.start:
                         continue
                     self._counted += 1
@@ -57,7 +58,7 @@ class RaftGroups:
         self._world.timeline.at(self._world.timeline.now + _LOOK_SECONDS, self._look)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Judge what was seen."""
+        """Return the verdicts of both invariants."""
         doubled = self._doubled[0] if self._doubled else "no term had two leaders"
         lost = self._lost[0] if self._lost else "replicas have what they have acknowledged"
         return (

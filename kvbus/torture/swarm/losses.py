@@ -15,7 +15,7 @@ _REPAIR_SECONDS = 6.0
 class Losses:
     """The replicas that were destroyed and have not been rebuilt yet.
 
-    Every write at quorum survives the loss of one replica at a time. Three times record what the run cannot demand:
+    Every write at quorum survives the loss of one replica at a time. Three timestamps limit the checks:
 
     Attributes:
         weak_writes_after: AP writes below quorum that started earlier may have had their only replica destroyed.
@@ -29,7 +29,7 @@ class Losses:
         # By node name: a function that reports whether the cluster has recovered from the loss.
         self._pending: dict[str, Callable[[], bool]] = {}
         self._disturbed_at: dict[str, float] = {}
-        # What each member's /readyz last said. A new Raft member may still lack data when its move has ended.
+        # Each member's latest /readyz result. A new Raft member may still lack data when its move has ended.
         self._lacks_data: dict[str, bool] = {}
         self.weak_writes_after = self.ap_writes_after = self.ap_deletes_after = -inf
 

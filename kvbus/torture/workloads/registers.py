@@ -1,6 +1,6 @@
-"""What the clients of a CP run do: get, put, delete and cas on few keys, every value written once.
+"""The register workload of CP runs: get, put, delete and cas on a few keys, with a unique value for every write.
 
-Keys change every few seconds, so that the search for a legal order of a key's history stays short.
+The keys change every few seconds, which keeps the linearizability search for each key short.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ PATIENCE_SECONDS = DEADLINE_MS / 1000 + 0.25
 _KEY_SECONDS = 4.0
 _ABSENT = 0
 _MOST_OPEN = 4
-"""Requests that one client has open: writes without an answer make the search for an order long."""
+"""The limit on requests in flight per client. Writes with unknown outcomes slow the linearizability search."""
 
 
 class RegisterClient:
-    """One client of the node ``node``: what it does follows from its own random numbers, and from what it is told."""
+    """A register client of one node. Its own random generator and the replies determine its operations."""
 
     def __init__(
         self,
@@ -49,17 +49,17 @@ class RegisterClient:
         self._begun = timeline.now
 
     def work(self, seconds: float, rate: float) -> None:
-        """Do about ``rate`` operations a second for ``seconds``, fewer while there are no answers."""
+        """Issue about ``rate`` operations per second for ``seconds``, or fewer while replies are outstanding."""
         self._begun = self._timeline.now
         self._go_on(self._begun + seconds, rate)
 
     def get(self, key: str, then: Callable[[int], object] = lambda rev: None, *, final: bool = False) -> None:
-        """Read a key; ``then`` is given its revision if there is an answer."""
+        """Read a key. If the read succeeds, ``then`` receives the revision."""
         number = self._begin("get", key, final=final)
         self._ask({"op": "get", "key": key.encode()}, partial(self._got, number, then))
 
     def scan(self, keys: list[str]) -> None:
-        """Read all of ``keys`` by a scan, page after page; each counts as a get of its own."""
+        """Read ``keys`` with a paginated scan, and record one final get per key."""
         numbers = {key: self._begin("get", key, final=True) for key in keys}
         self._next_page(numbers, {}, None)
 
@@ -118,7 +118,7 @@ class RegisterClient:
     def _answered_together(
         self, numbers: list[int], take: Callable[[int, Fields | None], object], reply: Fields | None
     ) -> None:
-        """Take a batch's answer as one answer to each of its operations."""
+        """Split the reply to a batch into one reply per operation."""
         if reply is None or reply["ok"] is not True:
             for number in numbers:
                 take(number, reply)

@@ -1,4 +1,4 @@
-"""Scripts: what a client does in virtual time, one step after the other, written as a generator."""
+"""Scripts: generators that describe the sequential steps of a client in virtual time."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ class Asked(Operation):
     resume: Callable[[Outcome], None]
 
     def settle(self, outcome: Outcome) -> None:
-        """Go on with the script that waits."""
+        """Resume the waiting script."""
         self.resume(outcome)
 
 
 class Runner:
-    """Runs a script through one client.
+    """Runs a script on one client.
 
-    A script yields seconds to sleep, an operation whose outcome it wants, or another script that is to run beside it.
-    It may also yield a list of operations, which run concurrently, and then receives the list of their outcomes.
+    A script can yield a number of seconds to sleep, an operation whose outcome it then receives, or another script to
+    run concurrently. It can also yield a list of operations, which run concurrently, and then receives the list of
+    their outcomes.
     """
 
     def __init__(self, timeline: Timeline, shell: ClientShell, script: Script) -> None:

@@ -1,22 +1,17 @@
-"""What the clients of a run do: shopping lists that must not lose an item.
+"""The set workload of AP runs, in which no acknowledged element may be lost.
 
-Four kinds of keys, all judged by the ``set`` model of :mod:`kvbus.testing`:
+There are four kinds of keys, and the ``set`` model of :mod:`kvbus.testing` checks all of them:
 
-==============  ========================================================================================
-keys            what clients do with them
-==============  ========================================================================================
-``set-…``       add an element: read all siblings, write their union with it; or go on from one's own
-                last write with the context of its reply; or write it alone, blindly; or only read. The
-                keyspace's defaults, so that a lone side still answers
-``firm-…``      the same with demands that make reads see writes (``r`` + ``w`` > N)
-``own-…``       one element a key, put by one client and deleted by it later, with what it had read; or
-                two elements that know nothing of each other, of which the first is deleted with its
-                put's reply
-``firm-own-…``  one client replaces and deletes an element without a context, write after write, with
-                the same demands
-==============  ========================================================================================
+- ``set-…`` keys are shared. A client reads the set or adds an element. An add extends the union of all siblings,
+  extends the client's own last write with the context of its reply, or writes the element blindly. These operations use
+  the keyspace's defaults, so an isolated side of a network partition still answers.
+- ``firm-…`` keys are used in the same way, but with strict quorums that make reads see writes (``r`` + ``w`` > N).
+- ``own-…`` keys belong to one client. It puts one element and later deletes it with the context of a read.
+  Alternatively, it puts two concurrent elements and deletes the first with the context of that put's reply.
+- ``firm-own-…`` keys also belong to one client. It replaces and deletes an element sequentially, without a context and
+  with strict quorums.
 
-Now and then a client does several things at one instant, which then share frames.
+A client sometimes starts several operations at the same instant, so that they are batched into shared frames.
 """
 
 from __future__ import annotations
@@ -44,13 +39,13 @@ REPLACED_KEYS = f"{FIRM_KEYS}own-"
 _SEPARATOR = b","
 _PAGE_KEYS = 10
 _ERRANDS = (1, 1, 1, 4)
-"""How many things a client does at one instant: each number equally often."""
+"""The numbers of actions that a client starts at one instant. Each entry is equally likely."""
 _OPERATIONS = 2.4
-"""How many operations that comes to on average, with those that follow from an answer."""
+"""The average number of operations in one burst of actions, including follow-up operations."""
 
 
 class Own(NamedTuple):
-    """A client's own key, and what it would delete it with; ``ctx`` None: what it reads."""
+    """A client's private key, and the context with which to delete it. If ``ctx`` is None, the client reads first."""
 
     key: str
     element: str
@@ -59,11 +54,14 @@ class Own(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Habits:
-    """What all clients of a run have in common.
+    """The settings that all set clients of a run share.
 
-    ``keys`` of each kind there are; firm operations demand ``quorum`` replicas. Of a put that may be ``doubled`` on its
-    way (see :attr:`kvbus.torture.plan.Plan.doubles`) a second version may be left that its reply does not cover, on
-    some of its ``replicas``.
+    Attributes:
+        keys: The number of shared keys of each kind.
+        quorum: The strict quorum for ``firm-`` keys.
+        replicas: The replication factor.
+        doubled: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.doubles`). A put may then leave
+            a second version on some replicas, which the context in its reply does not cover.
     """
 
     keys: int
@@ -73,7 +71,7 @@ class Habits:
 
 
 class Shopper:
-    """One client: what it does follows from its own random numbers, and from what it is told."""
+    """A client of the set workload. Its own random generator and the replies determine its operations."""
 
     def __init__(
         self,
@@ -85,7 +83,7 @@ class Shopper:
         ledger: Ledger,
         habits: Habits,
     ) -> None:
-        """``node`` is the only one that is asked; None: the client chooses."""
+        """Create a client that sends all requests to ``node``, or routes them itself if ``node`` is None."""
         self._number = number
         self._node = node
         self._rng = rng
@@ -97,12 +95,12 @@ class Shopper:
         self._terms = Terms(DEFAULT_KEYSPACE, DEADLINE_MS, PLAIN)
         self._elements = 0
         self._own: list[Own] = []
-        # Keys that are written without a context, and what each holds.
+        # The keys that are written without a context, with their current elements.
         self._replaced: list[tuple[str, str | None]] = []
         self._last: dict[str, tuple[bytes, bytes | None]] = {}
 
     def shop(self, seconds: float, rate: float) -> Script:
-        """Do about ``rate`` operations a second for ``seconds``."""
+        """Issue about ``rate`` operations per second for ``seconds``."""
         rng, end = self._rng, self._timeline.now + seconds
         while True:
             yield rng.expovariate(rate / _OPERATIONS)
@@ -130,11 +128,11 @@ class Shopper:
         return self._delete_own(self._own.pop(rng.randrange(len(self._own))))
 
     def read(self, key: str, *, final: bool = False, **demand: int) -> Script:
-        """Read all elements of a key; a final read is one that must show everything."""
+        """Read all elements of a key. A final read must return every acknowledged element."""
         yield from self._read(key, demand or self._demand(key, "r"), final=final)
 
     def scan(self, keys: list[str], **demand: int) -> Script:
-        """Read all keys by a scan, as final reads that must show everything; a key that it does not meet is empty."""
+        """Read ``keys`` with a scan, and record one final read per key. A key that the scan omits counts as empty."""
         numbers = {key: self._begin("read", key, final=True) for key in keys}
         pages = Scan(self._terms, b"", True, _PAGE_KEYS, demand)
         met: dict[str, list[bytes]] = {}
@@ -156,13 +154,13 @@ class Shopper:
             return None
         elements = elements_of(found.values)
         self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=found.degraded)
-        # A final read with the keyspace's own R may miss what another replica has; the one of all replicas may not.
+        # A final read with the keyspace's default R may miss data on another replica. A read of all replicas must not.
         if not key.startswith(OWN_KEYS) and (demand or not final):
             self._ledger.shown(key, found.values, elements, is_final=final)
         return found
 
     def _add(self, key: str) -> Script:
-        """Add to what is read."""
+        """Read the set and write it back with a new element."""
         found = yield from self._read(key, self._demand(key, "r"))
         if found is not None:
             yield from self._add_to(key, found.values, found.ctx)
@@ -171,7 +169,7 @@ class Shopper:
         yield from self._add_to(key, [], b"")
 
     def _add_behind(self, key: str) -> Script:
-        """Add to one's own last write with the context of its reply, which covers no more than that."""
+        """Extend the client's own last write, using the context of its reply, which covers no concurrent writes."""
         value, ctx = self._last.pop(key, (b"", b""))
         yield from self._add_to(key, [value] if value else [], ctx)
 
@@ -198,7 +196,7 @@ class Shopper:
         key, element, ctx = own
         elements: tuple[str, ...] = (element,)
         if ctx is None:
-            # Fewer may lack the second version.
+            # Read all replicas, because a smaller quorum might miss the duplicate version.
             found = yield from self._read(key, {"r": self._habits.replicas} if self._habits.doubled else {})
             if found is None or element not in elements_of(found.values):
                 self._own.append(own)
@@ -211,7 +209,7 @@ class Shopper:
     def _replace_own(self) -> Script:
         """Replace or delete an element without a context.
 
-        A write whose outcome is unknown may come later and replace newer ones, so it is the last one of its key.
+        A write with an unknown outcome may be applied late and replace newer writes, so its key is not written again.
         """
         key, last = self._replaced.pop() if self._replaced else (f"{REPLACED_KEYS}{self._new_element()}", None)
         element = None if last is not None and self._rng.random() < 0.2 else self._new_element()
@@ -260,7 +258,7 @@ class Shopper:
 
 
 def elements_of(values: list[bytes]) -> tuple[str, ...]:
-    """Return the elements that siblings hold together, sorted."""
+    """Return the sorted union of the elements in all siblings."""
     return tuple(element.decode() for element in sorted(_split(values)))
 
 

@@ -1,4 +1,4 @@
-"""A client that watches all keys of a run, and whether it learnt what it had to."""
+"""The watch workload, which checks that a watcher sees changes in order and ends with the final state of each key."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.workloads.script import Asked, Runner, Script
 
 WATCHED_SEEDS = 3
-"""One run in so many has a watching client."""
+"""A run has a watcher if its seed is a multiple of this number."""
 _PAUSE_SECONDS = 0.2
 _BEAT_SECONDS = 1.0
 _DEADLINE_MS = 2000
@@ -40,7 +40,7 @@ class Watcher:
         Runner(world.timeline, world.open_shell(routing="topology"), self._keep())
 
     def verdict(self) -> Verdict:
-        """Judge what was told by what there is, once all is repaired and quiet."""
+        """Compare the watcher's view with a scan. Call this after the cluster has recovered and writes have stopped."""
         self._world.timeline.run(_LAST_WORD_SECONDS)
         there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
         known = {key: [*change.values] for key, change in self._known.items() if change.values}
@@ -51,7 +51,7 @@ class Watcher:
         return Verdict(checker="watched", ok=not (wrong or self._older), reason=reason, judged=self._count)
 
     def _keep(self) -> Script:
-        """See that every partition is watched at some node."""
+        """Keep a watch open on some node for every partition."""
         while True:
             topology = yield requests.about_node(Asked, self._terms, "topology", (), {})
             if isinstance(topology, Mapping):
@@ -67,7 +67,7 @@ class Watcher:
             yield _PAUSE_SECONDS
 
     def _follow(self, told: Told, source: Source) -> Script:
-        """Learn from one node until it fails."""
+        """Receive changes from one node until it fails."""
         steps = Following(told, source, Asked, lambda: self._world.timeline.now, tells_first=True).steps(_BEAT_SECONDS)
         try:
             operations = next(steps)
@@ -83,7 +83,7 @@ class Watcher:
         for change in told.news:
             key = cast("bytes", change.key)
             before = self._known.get(key)
-            # Of a deletion that all nodes have forgotten there is no context.
+            # A deletion has no context once all nodes have garbage-collected its tombstone.
             if before is not None and (change.values or change.ctx) and self._went_back(before, change):
                 self._older = self._older or f"{key!r}: {change.values} was told after {before.values}, which is newer"
             self._known[key] = change
