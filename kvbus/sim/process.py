@@ -295,7 +295,7 @@ class Process:
         for call in out.replies:
             self._answer(call)
         for request in out.fault_requests:
-            request.call.fail(Unsupported("a simulated node breaks nothing itself; ask its world"))
+            request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
             self._answer(request.call)
         for name, every in out.new_jobs.items():
             self._plan_job(Job(name=name, every_seconds=every, run=partial(self._begin, name)), self._life)

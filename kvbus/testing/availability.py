@@ -12,7 +12,7 @@ from kvbus.testing.wording import counted, details_of, quoted, seconds
 
 DEFAULT_SHARE: Final = 0.999
 _SHOWN = 8
-_NOTHING = "no operation lies in the window"
+_NOTHING = "no operation started in the time window"
 
 
 def availability(
@@ -49,7 +49,7 @@ def availability(
     }
     # Rounding must not display a fraction below 1 as 100 %.
     percent = f"{100 * share:.3f}" if share < 0.99999 else f"{100 * share:.10g}"
-    reason = f"{percent} % of {counted(len(judged), 'operation')} answered; {100 * at_least:g} % is asked for"
+    reason = f"{percent} % of {counted(len(judged), 'operation')} answered; {100 * at_least:g} % was required"
     return Verdict(
         checker="availability",
         ok=share >= at_least,
@@ -90,8 +90,8 @@ def refusal(
     reason = f"all of {counted(len(judged), 'operation')} refused within {seconds(deadline_s)} s"
     if answered or late:
         reason = (
-            f"of {counted(len(judged), 'operation')} that should be refused within {seconds(deadline_s)} s "
-            f"{len(answered):,} answered and {len(late):,} not told in time"
+            f"of {counted(len(judged), 'operation')} that should be refused within {seconds(deadline_s)} s, "
+            f"{len(answered):,} succeeded and {len(late):,} got no reply in time"
         )
     return Verdict(
         checker="refusal",

@@ -74,7 +74,7 @@ def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
         for partition, held in compared.items()
         if len(set(held.values())) > 1
     ]
-    reason = f"all holders agree on {counted(len(compared), 'partition')}"
+    reason = f"all replicas agree on {counted(len(compared), 'partition')}"
     if differing:
         reason = f"{len(differing):,} of {len(compared):,} partitions differ: {_first(differing)}"
     return Verdict(
@@ -96,7 +96,7 @@ def _difference(key: str, nodes: FinalReads) -> list[str]:
     parts = dict.fromkeys(f"{node} has {listed(sorted(found - shared))}" for node, found in held)
     if all(found == shared for _, found in held):
         return []
-    beside = f", beside {counted(len(shared), 'value')} that all have" if shared else ""
+    beside = f", in addition to {counted(len(shared), 'shared value')}" if shared else ""
     return [f"key {quoted(key)}: {'; '.join(parts)}{beside}"]
 
 

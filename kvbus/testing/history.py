@@ -187,13 +187,13 @@ def _flaw_of_answer(operation: Operation) -> str | None:
     end, outcome = operation.end, operation.outcome
     if end is None:
         if outcome != "unknown":
-            return f"an operation that is {outcome} needs its end; without an answer the outcome is unknown"
+            return f"an operation with outcome {outcome} needs end; without a reply, the outcome is unknown"
     elif not (isfinite(end) and end >= operation.start):
         return f"end ({end}) must be a time in seconds and not before start ({operation.start})"
     if outcome == "ok" and operation.op in _READS and operation.found is None:
-        return f"{_a(operation.op)} that is ok needs found; [] is nothing"
+        return f"{_a(operation.op)} that is ok needs found; use [] for an empty result"
     if outcome != "ok" and operation.op in _READS and operation.found is not None:
-        return f"{_a(operation.op)} that is {outcome} found nothing; leave found out or say ok"
+        return f"{_a(operation.op)} with outcome {outcome} cannot have found; omit found or set outcome to ok"
     if operation.rev is not None:
         return _flaw_of_revision(operation)
     return None

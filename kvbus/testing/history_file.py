@@ -27,7 +27,7 @@ _TYPES: Mapping[str, tuple[tuple[type, ...], str]] = {
     "end": ((int, float), "a time in seconds"),
     "outcome": ((str,), "text"),
     "value": ((str,), "text"),
-    "found": ((list,), "a list of texts"),
+    "found": ((list,), "a list of strings"),
     "rev": ((int,), "a whole number"),
     "expected": ((int,), "a whole number"),
     "element": ((str,), "text"),
@@ -98,15 +98,15 @@ def parsed_history(content: bytes | str) -> History:
     try:
         text = decoded(content) if isinstance(content, bytes) else content
     except UnicodeDecodeError as error:
-        raise HistoryError(f"byte {error.start} is no UTF-8; write the history as UTF-8") from error
+        raise HistoryError(f"byte {error.start} is not valid UTF-8; write the history as UTF-8") from error
     objects = _array(text) if text.lstrip().startswith("[") else _lines(text)
     _, first = next(objects, ("", None))
     header = dict(cast("Mapping[str, object]", first)) if isinstance(first, dict) else {}
     version = header.pop(_MARK, None)
     if type(version) is int and version > VERSION:
-        raise HistoryError(f"it is of version {version}, and this kvbus reads version {VERSION}; use a newer kvbus")
+        raise HistoryError(f"the file has version {version}, but this kvbus reads version {VERSION}; use a newer kvbus")
     if version != VERSION:
-        raise HistoryError(f'the header is missing; begin with {{"{_MARK}": {VERSION}}} and whatever you want to note')
+        raise HistoryError(f'the header is missing; begin with {{"{_MARK}": {VERSION}}} and any metadata of your own')
     return History(tuple(_operations(objects)), header)
 
 
@@ -128,7 +128,7 @@ def _decoded(text: str, where: str) -> object:
     except HistoryError as error:
         raise HistoryError(f"{where}: {error}; keep one of them") from error
     except (ValueError, RecursionError) as error:
-        raise HistoryError(f"{where}: not JSON ({error}); write one object a line") from error
+        raise HistoryError(f"{where}: not JSON ({error}); write one object per line") from error
 
 
 def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -136,7 +136,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         names = [name for name, _ in pairs]
-        raise HistoryError(f"{next(name for name in names if names.count(name) > 1)!r} stands there twice")
+        raise HistoryError(f"{next(name for name in names if names.count(name) > 1)!r} appears twice")
     return fields
 
 

@@ -49,7 +49,7 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
         "visited": 0,
     }
     if not judged:
-        return Verdict(checker=_CHECKER, ok=None, reason="there is no operation of a register", judged=0)
+        return Verdict(checker=_CHECKER, ok=None, reason="the history has no register operations", judged=0)
     undecided: list[str] = []
     for key, operations in keys.items():
         found = _judge(operations, inf, budget)
@@ -61,7 +61,7 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
             return Verdict(checker=_CHECKER, ok=False, reason=reason, judged=judged, details=details, counters=counters)
     if undecided:
         names = listed(undecided)
-        fix = "give it a larger budget, or record fewer unknown outcomes a key"
+        fix = "give it a larger budget, or record fewer unknown outcomes per key"
         reason = f"undecided after {budget:,} states for {names}; {fix}"
         return Verdict(checker=_CHECKER, ok=None, reason=reason, judged=judged, counters=counters)
     reason = f"{counted(judged, 'operation')} on {counted(len(keys), 'key')} can be put into a legal order"
@@ -104,12 +104,12 @@ def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, t
     placed = [entry.operation for entry in broken.order]
     if placed:
         which = f", the last {_LAST_STEPS} of {len(placed):,} operations" if len(placed) > _LAST_STEPS else ""
-        details.append(f"a legal order of what was answered before{which}:")
+        details.append(f"a legal order of the earlier operations{which}:")
         details += [f"  {operation.describe()}" for operation in placed[-_LAST_STEPS:]]
     begun = f"key {quoted(key)}: " + (f"linearizable until {seconds(broken.since)} s" if placed else "not linearizable")
     if len(culprits) == 1:
         return f"{begun}; does not fit: {culprits[0].describe()}", tuple(details)
-    late = f"not any more at {seconds(broken.until)} s" if placed else f"at {seconds(broken.until)} s"
+    late = f"but no longer at {seconds(broken.until)} s" if placed else f"at {seconds(broken.until)} s"
     return f"{begun}, {late}; one of {len(culprits):,} answers does not fit", tuple(details)
 
 
@@ -148,6 +148,6 @@ def _about(culprit: Operation, operations: list[Operation]) -> list[str]:
         return ["a register has one value; siblings belong to the set model"]
     if not culprit.found:
         deletes = [each for each in operations if each.op in ("delete", "cas") and each.value is None]
-        return [] if deletes else ["nobody deleted the key"]
+        return [] if deletes else ["no operation deleted the key"]
     writers = [each for each in operations if each.op in ("put", "cas") and each.value == culprit.found[0]]
-    return [f"written by {each.describe()}" for each in writers[:_LAST_STEPS]] or ["nobody wrote this value"]
+    return [f"written by {each.describe()}" for each in writers[:_LAST_STEPS]] or ["no operation wrote this value"]

@@ -55,7 +55,7 @@ def lost_writes(history: History) -> Verdict:
     """
     sets = {key: _Set(operations) for key, operations in history.by_key(SET_KINDS).items()}
     if not sets:
-        return Verdict(checker=_CHECKER, ok=None, reason="there is no operation of a set", judged=0)
+        return Verdict(checker=_CHECKER, ok=None, reason="the history has no set operations", judged=0)
     faults = [fault for key, each in sets.items() for fault in each.faults(key)]
     final_reads = sum(len(each.final_reads) for each in sets.values())
     unread = [key for key, each in sets.items() if each.acknowledged and not each.final_reads]
@@ -69,12 +69,12 @@ def lost_writes(history: History) -> Verdict:
         ok, reason = False, "; ".join(_told(faults, counters))
     elif unread or not final_reads:
         names = listed(unread) if unread else "any set"
-        ok, reason = None, f"there is no final read of {names}; read when all is repaired and mark the read final"
+        ok, reason = None, f"there is no final read of {names}; read after recovery and mark the read final"
     else:
         promised = (
             f"{counted(counters['acknowledged'], 'acknowledged element')}, {counted(counters['removed'], 'removal')}"
         )
-        ok, reason = True, f"{promised}: {counted(final_reads, 'final read')} as promised"
+        ok, reason = True, f"{promised}: no anomalies in {counted(final_reads, 'final read')}"
     return Verdict(
         checker=_CHECKER,
         ok=ok,
@@ -188,7 +188,7 @@ def _told(faults: list[_Fault], counters: Mapping[str, int]) -> Iterator[str]:
 
 def _line(fault: _Fault, judged: _Set) -> str:
     """Describe the origin of an element and the read that shows the anomaly."""
-    origin = [each.describe() for each in judged.adds.get(fault.element, ())[:1]] or ["no add of it"]
+    origin = [each.describe() for each in judged.adds.get(fault.element, ())[:1]] or ["never added"]
     if fault.kind == "resurrected":
         origin += [each.describe() for each in judged.removes[fault.element][:1]]
     missing = "not in it" if fault.kind == "lost" else "in it"

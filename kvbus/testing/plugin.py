@@ -34,15 +34,15 @@ _KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms")
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the ``--kvbus-*`` command-line options."""
     group = parser.getgroup("kvbus", "kvbus clusters under test")
-    group.addoption("--kvbus-mode", choices=MODES, default="real", help="real processes, or the simulated world")
-    group.addoption("--kvbus-nodes", type=int, default=_DEFAULT_NODES, metavar="N", help="nodes of a cluster")
-    group.addoption("--kvbus-seed", type=int, default=0, metavar="SEED", help="what happens in a simulated world")
+    group.addoption("--kvbus-mode", choices=MODES, default="real", help="run real processes or a simulation")
+    group.addoption("--kvbus-nodes", type=int, default=_DEFAULT_NODES, metavar="N", help="number of nodes")
+    group.addoption("--kvbus-seed", type=int, default=0, metavar="SEED", help="random seed of a simulated cluster")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the ``kvbus`` marker."""
     config.addinivalue_line(
-        "markers", "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False): what kvbus_cluster gives"
+        "markers", "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False): configure kvbus_cluster"
     )
 
 
@@ -71,7 +71,7 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
     secure = asked.get("secure", False) is True
     if secure and mode == "sim":
-        raise pytest.UsageError("the simulated world has no connections to encrypt; secure=True needs mode='real'")
+        raise pytest.UsageError("a simulated cluster has no connections to encrypt; secure=True needs mode='real'")
     if mode == "sim":
         cluster = _simulated(nodes, keyspaces, seed, delay_ms)
     else:
@@ -100,7 +100,7 @@ def _asked(request: pytest.FixtureRequest) -> dict[str, object]:
     unknown = [name for name in marker.kwargs if name not in _KNOWN]
     if unknown or marker.args:
         what = unknown[0] if unknown else marker.args[0]
-        raise pytest.UsageError(f"the marker kvbus knows no {what!r}; write kvbus({'=…, '.join(_KNOWN)}=…)")
+        raise pytest.UsageError(f"the kvbus marker does not accept {what!r}; write kvbus({'=…, '.join(_KNOWN)}=…)")
     return dict(marker.kwargs)
 
 

@@ -94,7 +94,7 @@ class Recorder:
         with self._lock:
             asked = self._open.get(number)
             if asked is None:
-                raise HistoryError(f"operation {number} is not under way; end each operation once, with begin's number")
+                raise HistoryError(f"operation {number} is not in flight; end each operation once, with begin's number")
             begun = self._operations[number]
             operation = Operation(
                 client=begun.client,

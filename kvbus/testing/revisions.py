@@ -71,7 +71,7 @@ def _broken(told: list[_Told]) -> tuple[str, Operation, Operation] | None:
         if latest is not None and each.rev < latest.rev:
             return f"revision {each.rev} after {latest.rev}", latest.operation, each.operation
         if latest is not None and each.wrote and each.rev == latest.rev:
-            return f"revision {each.rev} was written after it was there", latest.operation, each.operation
+            return f"revision {each.rev} was written although it already existed", latest.operation, each.operation
         if each.wrote and each.rev in writers:
             return f"revision {each.rev} was written twice", writers[each.rev], each.operation
         if each.wrote:

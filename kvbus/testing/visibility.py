@@ -31,7 +31,7 @@ def visibility(history: History) -> Verdict:
     if misses:
         reason = f"{len(misses)} of {judged} reads missed an element whose add had been acknowledged before"
     else:
-        reason = f"all {judged} reads showed what had been acknowledged before they began"
+        reason = f"all {judged} reads contained every element that was acknowledged before they began"
     ok = None if not judged else not misses
     details = details_of(misses, len(misses), _SHOWN)
     return Verdict(checker="visible", ok=ok, reason=reason, judged=judged, details=details)
@@ -50,7 +50,7 @@ def _misses(operations: list[Operation], reads: list[Operation]) -> list[str]:
         missed = known.keys() - set(read.found or ())
         if missed:
             element = min(missed)
-            lines.append(f"{read.describe()} missed what {known[element].describe()} added")
+            lines.append(f"{read.describe()} missed the element of {known[element].describe()}")
     return lines
 
 

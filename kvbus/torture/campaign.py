@@ -89,7 +89,7 @@ def run_campaign(
                     yield future.result()
         except BrokenProcessPool as error:
             raise ConfigError(
-                "a worker was killed, perhaps for want of memory; try fewer --jobs, and --resume to keep what is done"
+                "a worker was killed, perhaps because memory ran out; lower --jobs, and use --resume to keep progress"
             ) from error
         finally:
             # If the caller stops early, the remaining results would be discarded, so do not wait for them.
@@ -197,7 +197,7 @@ def parse_seeds(text: str) -> list[int]:
     for part in text.split(","):
         first, dash, last = part.strip().partition("-")
         if not first.isdecimal() or (dash and not last.isdecimal()):
-            raise ConfigError(f"{text!r} names no seeds; write 1-300, or 4,17,23")
+            raise ConfigError(f"{text!r} is not a list of seeds; write 1-300, or 4,17,23")
         numbers = range(int(first), int(last or first) + 1)
         if not 0 < len(numbers) <= _MOST_SEEDS:
             raise ConfigError(f"{part.strip()!r}: write the smaller seed first, and at most {_MOST_SEEDS} of them")

@@ -1,6 +1,7 @@
 """The nemesis, which generates fault schedules from a seed. See :class:`kvbus.torture.plan.Plan` for the format.
 
-No period of faults begins in the last second of a schedule. The run itself removes the faults that remain at its end.
+Fault periods end at least one second before the workload does, although a restart may follow shortly after a period.
+The run itself removes the faults that remain at its end.
 """
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ def read_plan(text: str) -> Plan:
         else:
             values[name] = _checked(name, value, type(_default(name)))
     if "seed" not in values:
-        raise ConfigError('a plan names its "seed"')
+        raise ConfigError('a plan needs a "seed"')
     plan = replace(_DEFAULTS, **cast("dict[str, Any]", values))
     _check_together(plan)
     return plan
@@ -209,7 +209,7 @@ def _check_together(plan: Plan) -> None:
             raise ConfigError(f"{place}: position is a fraction from 0 to 1")
         for name in ("loss", "duplicate", "overtake"):
             if not 0.0 <= cast("float", told.get(name, 0.0)) <= 1.0:
-                raise ConfigError(f"{place}: {name} is a chance from 0 to 1")
+                raise ConfigError(f"{place}: {name} is a probability from 0 to 1")
         if not 0.01 <= cast("float", told.get("rate", 1.0)) <= 100.0:
             raise ConfigError(f"{place}: a clock's rate is from 0.01 to 100")
 
@@ -253,7 +253,7 @@ def _faults(found: object) -> tuple[Fault, ...]:
 def _fault(number: int, entry: object) -> Fault:
     place = f"faults[{number}]"
     if not isinstance(entry, dict):
-        raise ConfigError(f"{place} is no object")
+        raise ConfigError(f"{place} is not an object")
     told = dict(cast("dict[str, object]", entry))
     at = _checked(f"{place}.at", told.pop("at", None), float)
     kind = told.pop("kind", None)
@@ -263,12 +263,12 @@ def _fault(number: int, entry: object) -> Fault:
         raise ConfigError(f"{place}: {problem}; there are {', '.join(FAULT_FIELDS)}")
     for name in told:
         if name not in wanted:
-            raise ConfigError(f"{place}: {kind} is not told {name!r}, only {', '.join(wanted) or 'nothing'}")
+            raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {', '.join(wanted) or 'none'}")
     for name, kind_of in wanted.items():
         if name in told:
             told[name] = _checked(f"{place}.{name}", told[name], kind_of)
         elif name != "via" and (kind != "rule" or name == "ways"):
-            raise ConfigError(f"{place}: {kind} must be told {name!r}")
+            raise ConfigError(f"{place}: {kind} needs the parameter {name!r}")
     return Fault(cast("float", at), str(kind), told)
 
 

@@ -323,7 +323,7 @@ class Cluster(ABC):
     def _learning(self) -> str:
         """Describe the nodes that are still Raft learners. Return an empty string if there are none."""
         found = [name for name in self.names if self._stats(name).get("cp_learners")]
-        return f"{', '.join(found)} must first get all CP data" if found else ""
+        return f"{', '.join(found)} must still rebuild CP data" if found else ""
 
     @abstractmethod
     def _differing(self) -> str:

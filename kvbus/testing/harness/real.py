@@ -170,8 +170,8 @@ class RealCluster(Cluster):
     def _unready(self, name: str) -> str:
         said = self._processes.last_words(name)
         if said is not None:
-            raise StartError(f"{name} ended while it started: {said}")
-        return "" if readiness(self._node(name).http) else f"{name} does not serve"
+            raise StartError(f"{name} exited during start-up: {said}")
+        return "" if readiness(self._node(name).http) else f"{name} is not serving requests"
 
     def _wait(self, flaw: Callable[[], str], timeout_s: float) -> None:
         self._steady_since = monotonic()

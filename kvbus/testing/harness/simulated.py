@@ -50,7 +50,7 @@ class SimulatedCluster(Cluster):
             ConfigError: On every access.
         """
         raise ConfigError(
-            "the simulated cluster has no sockets; code with sockets of its own needs a real one: "
+            "the simulated cluster has no sockets; code that opens its own connections needs a real cluster: "
             'mark the test with kvbus(mode="real"), or run pytest with --kvbus-mode real'
         )
 
@@ -103,7 +103,7 @@ class SimulatedCluster(Cluster):
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"
         self.world.join(name)
-        self._wait(lambda: "" if name in self.world.processes else f"{name} is no member yet", _START_SECONDS)
+        self._wait(lambda: "" if name in self.world.processes else f"{name} is not a member yet", _START_SECONDS)
         return name
 
     def _part(self, name: str) -> None:

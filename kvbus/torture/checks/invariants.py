@@ -15,7 +15,7 @@ def started(world: World, trouble: Trouble) -> Verdict:
     for name in world.names:
         trouble.note_damage(name)
     refused = trouble.refused_starts
-    reason = refused[0] if refused else "every node started from what its disk held"
+    reason = refused[0] if refused else "every node recovered from its disk"
     return Verdict(checker="recovery", ok=not refused, reason=reason, judged=len(world.names))
 
 
@@ -23,14 +23,14 @@ def settled(world: World) -> Verdict:
     """Check that no node still has operations in flight after the clients have finished."""
     left = {name: process.node.pending() for name, process in world.processes.items() if process.is_up}
     open_at = [f"{name} still has {count} operations in flight" for name, count in left.items() if count]
-    reason = "; ".join(open_at) or "no node kept an operation that nobody waits for"
+    reason = "; ".join(open_at) or "no node has operations left in flight"
     return Verdict(checker="settled", ok=not open_at, reason=reason, judged=len(left))
 
 
 def honest(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
     """Check that every error code is in ``errors``."""
     odd = [each for each in operations if each.error is not None and each.error not in errors]
-    reason = f"{odd[0].key}: {odd[0].describe()}" if odd else "every error was one that faults explain"
+    reason = f"{odd[0].key}: {odd[0].describe()}" if odd else "every error is explained by the faults"
     return Verdict(checker="honest", ok=not odd, reason=reason, judged=len(operations))
 
 

@@ -39,22 +39,22 @@ class Ledger:
         """Check that elements are durable once they have been read, and that replaced values are gone.
 
         The second check is skipped if messages are ``doubled``. A value may then have a second version that the
-        replacing client never saw. See :attr:`kvbus.torture.plan.Plan.doubles`.
+        replacing client never saw. See :attr:`kvbus.torture.plan.Plan.duplicates_messages`.
         """
         vanished = [
-            f"{key}: a read showed {element}, and it is gone"
+            f"{key}: a read returned {element}, but the element was later lost"
             for key, final in self._final_elements.items()
             for element in self._shown.get(key, {})
             if element not in final
         ]
         back = [
-            f"{key}: {value} is there, and a put whose author had seen it was acknowledged"
+            f"{key}: {value} is still present, although an acknowledged put replaced it"
             for key, final in self._final_values.items()
             for value in self._replaced.get(key, {})
             if value in final and not doubled
         ]
         return (
-            _verdict("shown", vanished, self._shown, "every element that a read showed stayed"),
+            _verdict("shown", vanished, self._shown, "no element was lost after it was read"),
             _verdict("replaced", back, self._replaced, "every value that a put replaced is gone"),
         )
 

@@ -52,15 +52,15 @@ class RaftGroups:
                     self._counted += 1
                     if replica.log.last < follower.match:
                         self._lost.append(
-                            f"group {number}, term {term}: {name} counts on {name_of(peer)} to have entry "
-                            f"{follower.match}, and its log ends with {replica.log.last}"
+                            f"group {number}, term {term}: leader {name} expects {name_of(peer)} to have entry "
+                            f"{follower.match}, but that log ends at {replica.log.last}"
                         )
         self._world.timeline.at(self._world.timeline.now + _LOOK_SECONDS, self._look)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the verdicts of both invariants."""
         doubled = self._doubled[0] if self._doubled else "no term had two leaders"
-        lost = self._lost[0] if self._lost else "replicas have what they have acknowledged"
+        lost = self._lost[0] if self._lost else "every replica has the entries that it acknowledged"
         return (
             Verdict(checker="leaders", ok=not self._doubled, reason=doubled, judged=len(self._leaders)),
             Verdict(checker="logs", ok=not self._lost, reason=lost, judged=self._counted),

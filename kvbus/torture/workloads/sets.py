@@ -60,8 +60,8 @@ class Habits:
         keys: The number of shared keys of each kind.
         quorum: The strict quorum for ``firm-`` keys.
         replicas: The replication factor.
-        doubled: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.doubles`). A put may then leave
-            a second version on some replicas, which the context in its reply does not cover.
+        doubled: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.duplicates_messages`). A put may
+            then leave a second version on some replicas, which the context in its reply does not cover.
     """
 
     keys: int

@@ -45,9 +45,9 @@ class Watcher:
         there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
         known = {key: [*change.values] for key, change in self._known.items() if change.values}
         wrong = [key for key in sorted(there.keys() | known.keys()) if there.get(key) != known.get(key)]
-        reason = self._older or "whoever watched knows the last state of every key"
+        reason = self._older or "the watcher saw the final state of every key"
         if wrong:
-            reason = f"{wrong[0]!r} has {there.get(wrong[0])}, and who watched was told {known.get(wrong[0])}"
+            reason = f"{wrong[0]!r} has {there.get(wrong[0])}, but the watcher last saw {known.get(wrong[0])}"
         return Verdict(checker="watched", ok=not (wrong or self._older), reason=reason, judged=self._count)
 
     def _keep(self) -> Script:
@@ -85,7 +85,7 @@ class Watcher:
             before = self._known.get(key)
             # A deletion has no context once all nodes have garbage-collected its tombstone.
             if before is not None and (change.values or change.ctx) and self._went_back(before, change):
-                self._older = self._older or f"{key!r}: {change.values} was told after {before.values}, which is newer"
+                self._older = self._older or f"{key!r}: {change.values} arrived after the newer {before.values}"
             self._known[key] = change
             self._count += 1
         told.news.clear()
