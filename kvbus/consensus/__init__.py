@@ -1,1 +1,1 @@
-"""Raft, pure: it knows no keys, sockets, clocks or threads. ``group.py`` is one replica of one group."""
+"""Raft as a pure state machine, without keys, sockets, clocks or threads. Start reading at ``group.py``."""

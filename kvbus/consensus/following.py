@@ -1,4 +1,4 @@
-"""What a follower makes of its leader's word: its log becomes the leader's, and it says how far that is so."""
+"""The Raft follower's handling of AppendEntries and heartbeats."""
 
 from __future__ import annotations
 
@@ -10,27 +10,29 @@ from kvbus.core.types import Lsn, NodeIndex
 def answered(
     log: GroupLog, leader: NodeIndex, message: Append | Heartbeat, commit: int
 ) -> tuple[AppendAnswer | HeartbeatAnswer, int, Lsn]:
-    """Take the leader's message; ``commit`` is what this replica knows to be committed.
+    """Handle a message from the leader, given this replica's commit index ``commit``.
 
-    Returns the answer, what is committed here by the leader's word, and what must be durable before the answer leaves.
+    Returns:
+        The response, the commit index that the message establishes for this replica, and the LSN that must be durable
+            before the response is sent.
 
     Raises:
-        ReadOnly: the disk is full; nothing changed.
+        ReadOnly: The disk is full. Nothing was changed.
     """
     if isinstance(message, Append):
         return _take_entries(log, message, commit)
     if message.admitted and message.admitted == log.learner:
         if not log.vote:
-            # It may have voted for another one in this term, and forgotten that.
+            # This replica may have voted for another candidate in this term and lost the record of that vote.
             log.save(message.term, leader + 1)
         log.admit()
-    # The leader may still count on the log that a learner has lost. A restored log can differ below that index.
+    # The leader's match index may describe a log that the learner has lost. A restored log can differ below that index.
     confirmed = 0 if log.learner else message.commit
     return HeartbeatAnswer(message.term, message.round, log.learner), confirmed, log.state_lsn
 
 
 def _take_entries(log: GroupLog, message: Append, commit: int) -> tuple[AppendAnswer, int, Lsn]:
-    """Make the log the leader's from ``previous_index`` on, if it is so up to there."""
+    """Append the leader's entries if the log matches at ``previous_index``, and reject them otherwise."""
     previous, terms = message.previous_index, message.terms
     if not log.has(previous, message.previous_term):
         hint = log.hint(previous, message.previous_term, commit)

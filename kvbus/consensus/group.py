@@ -1,18 +1,25 @@
-"""One replica of one Raft group: messages and time in, messages and committed entries out.
+"""The Raft state machine for one replica of one group.
 
-==============  ===========================================================================================
-role            does
-==============  ===========================================================================================
-follower        takes the leader's entries; hears nothing of it for an election timeout: asks for trial votes
-trial (PreVote) keeps its term; would a majority vote for it, it stands
-candidate       has voted for itself in a new term; with a majority's votes it leads
-leader          appends, counts, confirms reads; hears no majority for an election timeout: steps down
-==============  ===========================================================================================
+Its inputs are messages and the time. Its outputs are messages and committed entries.
 
-Rules: votes, vote requests and answers to appends leave when what they speak of is durable; appends leave at once.
-What is committed is applied only once this replica's own log has it durably. Nobody votes within an election timeout
-of a leader's last word, unless that leader has named the candidate. A replica that may have forgotten promises is a
-learner (see :mod:`.quorum`) until an entry that is younger than its start is committed, and in its log.
+=============  ===========================================================================================
+role           behaviour
+=============  ===========================================================================================
+follower       Appends the leader's entries. Starts a pre-vote after an election timeout without contact.
+pre-candidate  Keeps its term. Becomes a candidate if a majority grants its pre-vote.
+candidate      Has voted for itself in a new term. Becomes the leader with the votes of a majority.
+leader         Replicates and commits entries, and confirms reads. Steps down if no majority has responded
+               for an election timeout (CheckQuorum).
+=============  ===========================================================================================
+
+The replica follows these rules:
+
+- Votes, vote requests and AppendEntries responses are sent only after the state that they report is durable.
+  AppendEntries requests are sent immediately.
+- A committed entry is applied only after it is durable in this replica's own log.
+- A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
+- A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). It is promoted when an entry that was
+  appended after its start is committed and is in its log.
 
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (2014); Ongaro's thesis for PreVote,
 CheckQuorum and ReadIndex.
@@ -50,10 +57,13 @@ _OF_LEADER = (Append, Heartbeat)
 
 
 class Group:
-    """A replica. ``members`` are all replicas, this one included; the first of them waits the shortest to stand.
+    """One replica of a Raft group.
 
-    ``start`` numbers this start of the node: a later one has a greater number, also after its disk was replaced.
-    ``place``: see :class:`.GroupLog`.
+    Args:
+        members: All replicas, including this one. Earlier members have shorter election timeouts.
+        start: The number of this start of the node. A later start has a higher number, even after the disk was
+            replaced.
+        place: See :class:`.GroupLog`.
     """
 
     def __init__(
@@ -78,16 +88,16 @@ class Group:
         self.me, self._peers = me, tuple(member for member in members if member != me)
         self._rank, self._size = list(members).index(me), len(members)
         self._random, self._timing = random, timing
-        # A leader's last word, and when there was last a leader with a majority behind it.
+        # The time of the last contact with a leader, and the last time that a leader had a majority.
         self._heard_at, self._led_at = now - timing.election, now
-        # In a trial or an election; None outside.
+        # The votes received so far. It is None unless a pre-vote or an election is in progress.
         self._ballot: Ballot | None = None
         self.confirmed: deque[tuple[int, list[object]]] = deque()
         self._stand_at = self._patience = 0.0
         self._wait(now)
 
     def renew(self, members: Sequence[NodeIndex], now: float, out: Output) -> None:
-        """Go on with these members: one that is new has another one's place, with what that had, or is a learner."""
+        """Change the members. A new member either has the state of the replica that it replaces or is a learner."""
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
             self._peers, self._size, self._ballot = peers, len(members), None
@@ -98,13 +108,16 @@ class Group:
         self._rank = list(members).index(self.me)
 
     def stop(self, now: float, out: Output) -> None:
-        """Take no part any more: another node has this replica's place."""
+        """Stop participating in the group, because another node has replaced this replica."""
         self._follow(now, None, out)
 
-    # ── time and the disk ──
+    # ── timers and persistence ──
 
     def tick(self, now: float, out: Output) -> float:
-        """Do what is due, as at times and after new reads: beat, stand, step down; return when the next thing is."""
+        """Send heartbeats, start a pre-vote or step down if that is due, and return when to call again.
+
+        The caller must also call this method after it has submitted new reads.
+        """
         self._offer(out)
         if self.log.pins:
             self._move_pins(now)
@@ -130,7 +143,7 @@ class Group:
         self.log.expire_pins(now)
 
     def persisted(self, lsn: Lsn, now: float, out: Output) -> None:
-        """Take note that the node's log is durable up to ``lsn``."""
+        """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
         if self._ballot is not None and not self._ballot.is_trial and self.log.state_lsn <= lsn:
             self._voted(self.me, self.log.learner > 0, now, out)
@@ -138,27 +151,28 @@ class Group:
         self._offer(out)
 
     def append_failed(self, now: float, out: Output) -> None:
-        """Take up what is left after an append that the disk had no room for."""
-        # Behind what was durable and not replaced, older entries stand again, which were never committed.
+        """Reload the log after an append failed because the disk was full."""
+        # Beyond the durable index, the log may again hold overwritten entries that were never committed.
         self.commit = min(self.commit, self.log.durable)
         self.log.reload()
-        # Others may have the entry that a leader took back: no other one must get its place in this term.
+        # Followers may have an entry that the leader has lost. The leader steps down so that it cannot append a
+        # different entry with the same index and term.
         if self._peers or self.lead is None or self.log.last < self.lead.start:
             self._follow(now, None, out)
 
     def reconnected(self, peer: NodeIndex, out: Output) -> None:
-        """Take note that the link to ``peer`` is new: what was under way on the old one may be lost."""
+        """Probe ``peer`` again after a reconnect, because messages in flight on the old link may be lost."""
         if self.lead is not None and peer in self.lead.followers:
             self.lead.begin_again(peer)
             self._append_to(peer, out, even_empty=True)
 
-    # ── what the node wants ──
+    # ── requests from the node ──
 
     def propose(self, entries: Sequence[bytes], out: Output) -> int:
-        """Append ``entries`` and send them; return the first one's index. Only a leader may.
+        """Append and replicate ``entries``, and return the index of the first one. The replica must be the leader.
 
         Raises:
-            ReadOnly: the disk is full; nothing was appended.
+            ReadOnly: The disk is full. Nothing was appended.
         """
         lead = self.lead
         assert lead is not None, "only a leader proposes"
@@ -168,35 +182,42 @@ class Group:
         return first
 
     def read(self, token: object) -> None:
-        """Have ``token`` returned as soon as a read here sees all that was committed until now. Only a leader may."""
+        """Start a linearizable read (ReadIndex). The replica must be the leader.
+
+        ``token`` appears in ``Output.reads`` as soon as a local read sees every entry that was committed before this
+        call.
+        """
         assert self.lead is not None, "only a leader confirms reads"
         self.lead.read(token)
 
     @property
     def applicable(self) -> int:
-        """The index up to which entries may be applied: committed, and durable here."""
+        """The highest index that is both committed and locally durable, and can therefore be applied."""
         return self.commit if self.commit < self.log.durable else self.log.durable
 
     def applied(self, out: Output) -> None:
-        """Take note that all that is applicable was applied: reads that waited for it may be answered."""
+        """Release the confirmed reads whose read index has been applied. Call this after applying entries."""
         while self.confirmed and self.confirmed[0][0] <= self.log.applied:
             out.reads += self.confirmed.popleft()[1]
 
     def takes_proposals(self, now: float) -> bool:
-        """Say whether this replica leads, and is not handing that over."""
+        """Return whether this replica is the leader and no leader transfer is in progress."""
         return self.lead is not None and now >= self.lead.pauses_until
 
     def is_rebuilding(self, peers: int) -> bool:
-        """Return whether this replica leads, and one of ``peers`` (bits) needs a snapshot from it."""
+        """Return whether this replica is the leader and one of ``peers`` (a bit mask) needs a snapshot from it."""
         followers = {} if self.lead is None else self.lead.followers
         return any(peers >> peer & 1 and follower.next < self.log.first for peer, follower in followers.items())
 
     def led_at(self, now: float) -> float:
-        """Return when this replica last knew of a leader that had a majority; it counts from the start."""
+        """Return when this replica last knew of a leader with a majority, or its start time if it never has."""
         return self._led_at if self.lead is None else self.lead.heard_at(now)
 
     def hand_over(self, to: NodeIndex, now: float, out: Output) -> bool:
-        """Take no new entries, and have ``to`` stand for election once it has all there are; say whether it soon has.
+        """Start a leader transfer to ``to``, and return whether it was started.
+
+        The target must be a voter that is nearly up to date. The leader stops accepting proposals, and sends TimeoutNow
+        when the target has all entries.
 
         Source: Ongaro's thesis, 3.10.
         """
@@ -215,11 +236,11 @@ class Group:
     # ── messages ──
 
     def step(self, peer: NodeIndex, message: Message, now: float, out: Output) -> None:
-        """Take a message of another replica."""
+        """Handle a message from another replica."""
         try:
             self._step(peer, message, now, out)
         except ReadOnly:
-            # Nothing changed and nothing is answered, as if the message had been lost; but it tells who leads.
+            # Treat the message as lost, with no state change and no response. It still identifies the leader.
             if isinstance(message, _OF_LEADER):
                 self._hear(peer, now, out)
 
@@ -236,7 +257,7 @@ class Group:
             return
         if message.term < self.log.term:
             if isinstance(message, _OF_LEADER):
-                # A leader of an earlier term learns that it is none any more.
+                # The newer term in the response makes the stale leader step down.
                 self._send(
                     out, peer, AppendAnswer(self.log.term, 0, False, learner=self.log.learner), self.log.state_lsn
                 )
@@ -282,7 +303,7 @@ class Group:
         else:
             follower.round = max(follower.round, message.round)
             if follower.match < self.log.last:
-                # Either it is under way, or it was lost and the answer tells.
+                # The missing entries are either in flight or lost. The response to this append shows which.
                 self._append_to(peer, out, even_empty=True)
             if not lead.has_reads:
                 return
@@ -304,7 +325,7 @@ class Group:
     # ── elections ──
 
     def _stand(self, now: float, out: Output) -> None:
-        """Ask whether others would vote: an outsider that comes back must not end a term that works."""
+        """Start a pre-vote, which keeps a replica that rejoins the group from disrupting a working leader."""
         self._follow(now, None, out)
         if not self._peers:
             with suppress(ReadOnly):
@@ -332,7 +353,7 @@ class Group:
             self._send(out, peer, question, log.state_lsn)
 
     def _voted(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
-        """Count a vote; this replica's own counts in an election once it is durable."""
+        """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
         if self._ballot is not None and self._ballot.is_won_with(voter, is_learner):
             if self._ballot.is_trial:
                 self._campaign(now, out)
@@ -353,7 +374,6 @@ class Group:
             self._append_to(peer, out)
 
     def _follow(self, now: float, leader: NodeIndex | None, out: Output, *, keeps_waiting: bool = False) -> None:
-        """End whatever role this is but a follower's."""
         if self.lead is not None:
             self._led_at = self.lead.heard_at(now)
             out.lost_reads += self.lead.reads()
@@ -363,14 +383,14 @@ class Group:
             self._wait(now)
 
     def _wait(self, now: float) -> None:
-        """Give the others' leader, or the next candidate, its time; the first member's is the shortest."""
+        """Choose a randomized election timeout and restart the timer. The first member's timeout is the shortest."""
         self._patience = self._timing.election * (1 + (self._rank + self._random.random()) / self._size)
         self._stand_at = now + self._patience
 
-    # ── what the leader has ──
+    # ── leader ──
 
     def _admit_others(self, lead: Leader, now: float, out: Output) -> None:
-        """Append an entry that is younger than the learners' starts: see :meth:`.Follower.is_in`."""
+        """Append an empty entry whose commit promotes the new learners. See :meth:`.Follower.is_promoted`."""
         if self.takes_proposals(now) and (newcomers := lead.newcomers()):
             with suppress(ReadOnly):
                 index = self.propose([b""], out)
@@ -378,7 +398,7 @@ class Group:
                     follower.admitted_by = index
 
     def _tally(self, out: Output) -> None:
-        """See what a majority has: entries that are committed, reads that are confirmed."""
+        """Advance the commit index and confirm reads according to the responses of a quorum."""
         lead = self.lead
         if lead is None:
             return
@@ -398,7 +418,7 @@ class Group:
             self._offer(out)
 
     def _offer(self, out: Output) -> None:
-        """Tell of entries to be applied, again and again: a full disk may refuse them, or take them back later."""
+        """Report that entries can be applied. The report is repeated, because a full disk can fail or undo an apply."""
         if self.applicable > self.log.applied:
             out.advanced[self.number] = None
 

@@ -1,4 +1,4 @@
-"""What a replica keeps while it leads: how far each follower is, and which reads wait for the followers' word."""
+"""The volatile state of a Raft leader: each follower's replication progress and the pending ReadIndex reads."""
 
 from __future__ import annotations
 
@@ -14,18 +14,22 @@ from kvbus.core.periods import next_period
 from kvbus.core.types import NodeIndex
 
 _MOST_BYTES = 1 << 20
-"""Of entries in one message; one that is longer goes alone."""
+"""The maximum total size of the entries in one message. A larger entry is sent in a message of its own."""
 _MOST_ENTRIES = 1024
 _MOST_UNANSWERED = 8192
-"""Entries that are sent ahead of a follower's answers."""
+"""The maximum number of unacknowledged entries in flight to one follower."""
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.2, 5.0
-"""Seconds before a follower is sent again what it has not accepted."""
+"""The bounds of the backoff, in seconds, before entries that a follower has not accepted are sent again."""
 
 
 class Timing(NamedTuple):
-    """Seconds between a leader's heartbeats, and how long at least a follower waits for one; at most twice that.
+    """Raft's timing parameters, in seconds.
 
-    Between two that say the same it is ``quiet`` for longer, and all groups speak up at the same moments.
+    Attributes:
+        heartbeat: The interval between a leader's heartbeats.
+        election: The minimum election timeout. The actual timeout is at most twice as long.
+        quiet: The longer interval between heartbeats with identical contents. These heartbeats are aligned, so all idle
+            groups send them at the same time.
     """
 
     heartbeat: float = 0.1
@@ -34,13 +38,20 @@ class Timing(NamedTuple):
 
 
 class Follower:
-    """``match``: its log is this one's up to there, durably. ``next``: what is sent next.
+    """The leader's record of one follower's replication progress.
 
-    ``is_probed`` until it has accepted what it was sent: then nothing is sent ahead. ``heard_at``: its last word in
-    this term. ``tried`` is the first entry that it was sent and has not accepted; that one comes again at ``again_at``,
-    and each time after twice the ``pause``.
-    A ``learner`` (its start, 0 for a voter) becomes a voter when the entry ``admitted_by``, which is younger than that
-    ``start``, is committed and in its log.
+    Attributes:
+        match: Raft's matchIndex. The follower's log durably matches the leader's up to this index.
+        next: Raft's nextIndex, the index of the next entry to send.
+        is_probed: True until the follower accepts an append. Appends are not pipelined during this time.
+        heard_at: The time of the follower's last response in this term.
+        tried: The index of the first entry that the follower was sent and has not accepted.
+        again_at: The time at which the entry ``tried`` may be sent again.
+        pause: The backoff before that retransmission. It doubles with each attempt.
+        learner: The follower's start number while it is a learner, and 0 when it is a voter.
+        start: The latest start number that the follower has reported as a learner.
+        admitted_by: The index of an entry that was appended after ``start``. The learner becomes a voter when this
+            entry is committed and is in its log.
     """
 
     __slots__ = (
@@ -66,7 +77,7 @@ class Follower:
         self.again_at = self.pause = 0.0
 
     def most_from(self, first: int) -> int:
-        """Return how many entries from ``first`` on it may be sent now: none or a single one where they come again."""
+        """Return how many entries from ``first`` may be sent now. A retransmission is limited to at most one."""
         if self.match < self.tried < first:
             return _MOST_ENTRIES
         if first != self.tried:
@@ -79,55 +90,57 @@ class Follower:
         return most
 
     def is_in(self, known: int) -> bool:
-        """Say whether a learner is a voter from now on, which knows to be committed what is so up to ``known``."""
+        """Return whether the learner is promoted to a voter once it knows the commit index ``known``."""
         return 0 < self.admitted_by <= known
 
 
 class Leader:
-    """One replica's leadership in one term. ``start`` is the index of its first entry, which changes nothing.
+    """One replica's leader state for one term. ``start`` is the index of the no-op entry that begins the term.
 
-    Invariant: an entry counts as committed once a majority has it durably, and only from ``start`` on by counting.
+    Invariant: an entry is committed when it is durable on a majority. Only entries from ``start`` onwards are committed
+    by counting replicas.
     """
 
     def __init__(self, log: GroupLog, peers: Sequence[NodeIndex], now: float) -> None:
         self._log = log
         self.term = log.term
         self.start = log.last + 1
-        # One that loses its votes while it leads must not count its own first entry as younger than that.
+        # If the leader loses its voter status during this term, its no-op entry predates the loss and must not promote
+        # it.
         self.learner = log.learner
         self.followers = {peer: Follower(self.start, now) for peer in peers}
         self.round = 0
         self.beat_at = self.since = now
-        # Since its last heartbeat that was due: when it may speak up again, and what it then had to say.
+        # The earliest time for the next scheduled heartbeat, and the contents of the previous one.
         self._soon = now
         self._told: object = None
-        # While it hands over it takes no entries, so that the successor can have all of them.
+        # During a leader transfer the leader accepts no proposals, so that the target can catch up.
         self.pauses_until = now
         self.successor: NodeIndex | None = None
-        # Reads by the round whose confirmation they wait for, and those that a round is to be begun for.
+        # The pending reads, each with the heartbeat round that must confirm it. New reads need a new round.
         self._reads: deque[tuple[int, object]] = deque()
         self.has_new_reads = False
 
     def renew(self, peers: Sequence[NodeIndex], now: float) -> None:
-        """Follow a change of the members: what a new one has is not known."""
+        """Change the set of followers. The log of a new follower is unknown and must be probed."""
         known = self.followers
         self.followers = {peer: known.get(peer) or Follower(self._log.last + 1, now) for peer in peers}
         if self.successor not in self.followers:
             self.successor = None
 
     def read(self, token: object) -> None:
-        """Have ``token`` returned once a round that begins from now on is confirmed."""
+        """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""
         self._reads.append((self.round + 1, token))
         self.has_new_reads = True
 
     def reads(self) -> list[object]:
-        """Return the tokens of all reads that wait, and forget them."""
+        """Remove all pending reads and return their tokens."""
         tokens = [token for _, token in self._reads]
         self._reads.clear()
         return tokens
 
     def confirmed_reads(self) -> list[object]:
-        """Return the reads that a majority has confirmed."""
+        """Remove the reads that a quorum has confirmed and return their tokens."""
         if not self._reads:
             return []
         confirmed = reached([self.round, *[each.round for each in self.followers.values()]], self._learners())
@@ -138,13 +151,13 @@ class Leader:
 
     @property
     def has_reads(self) -> bool:
-        """Whether reads wait for the followers' word."""
+        """Whether any reads are waiting for confirmation."""
         return bool(self._reads)
 
     def beat(self, now: float, timing: Timing, commit: int) -> list[tuple[NodeIndex, Heartbeat]]:
-        """Begin a round, and let go what nobody needs; return what each follower is told.
+        """Start a heartbeat round, trim the entries that no replica needs, and return each follower's heartbeat.
 
-        One for reads does not put the next heartbeat off.
+        A round that is started for reads does not postpone the next scheduled heartbeat.
         """
         dispensable = self.dispensable()
         self._log.let_go(dispensable)
@@ -158,18 +171,19 @@ class Leader:
         beats: list[tuple[NodeIndex, Heartbeat]] = []
         for peer, follower in self.followers.items():
             known = min(commit, follower.match)
-            # A delayed answer from before the follower's start can make it look admitted, so this is repeated anyway.
+            # A delayed response from before the follower's start can make it look promoted, so every heartbeat repeats
+            # the promotion.
             admitted = follower.start if follower.is_in(known) else 0
             beats.append((peer, Heartbeat(self.term, self.round, known, dispensable, admitted)))
         return beats
 
     def dispensable(self) -> int:
-        """Return up to where no replica needs the entries: all have them, or this one cannot send them any more."""
+        """Return the index up to which every replica has the entries or the leader has already trimmed them."""
         everywhere = min([self._log.durable, *(each.match for each in self.followers.values())])
         return max(everywhere, self._log.first - 1)
 
     def committed(self) -> int:
-        """Return the index up to which a majority has all entries durably; 0 where that is before this term."""
+        """Return the highest index that is durable on a quorum, or 0 if that entry is from an earlier term."""
         matches, learners = [self._log.durable], [self._log.learner > 0]
         for each in self.followers.values():
             matches.append(each.match)
@@ -178,11 +192,11 @@ class Leader:
         return index if index >= self.start else 0
 
     def heard_at(self, now: float) -> float:
-        """Return since when no majority has given a sign; this replica always does."""
+        """Return the latest time since which a quorum has responded. The leader counts as responding at ``now``."""
         return reached([now, *[each.heard_at for each in self.followers.values()]], self._learners())
 
     def hears(self, peer: NodeIndex, learner: int, now: float) -> bool:
-        """Take note of a sign of life; say whether it counts: not what a learner had said before its start."""
+        """Record a response from ``peer``. Return False if it is stale, such as one from before a learner's start."""
         follower = self.followers[peer]
         if learner != follower.learner:
             if learner > follower.start:
@@ -194,17 +208,17 @@ class Leader:
         return True
 
     def is_close(self, peer: NodeIndex) -> bool:
-        """Say whether ``peer`` is a voter that lacks no entries but those under way."""
+        """Return whether ``peer`` is a voter that is missing only entries that are in flight."""
         follower = self.followers[peer]
         behind = self._log.last - follower.match
         return not follower.learner and (not behind or (behind <= _MOST_ENTRIES and not follower.is_probed))
 
     def newcomers(self) -> list[Follower]:
-        """Return the learners for which there is no entry yet that can admit them."""
+        """Return the learners for which no promotion entry has been appended yet."""
         return [each for each in self.followers.values() if each.learner and not each.admitted_by]
 
     def answered(self, peer: NodeIndex, answer: AppendAnswer) -> None:
-        """Take a follower's answer to an append in this term."""
+        """Update a follower's progress from its AppendEntries response in this term."""
         follower = self.followers[peer]
         if answer.is_accepted:
             if answer.at > follower.match:
@@ -214,7 +228,7 @@ class Leader:
             follower.is_probed = follower.match < follower.tried and follower.is_probed
         elif answer.at == follower.next - 1 or (answer.at > follower.match and not follower.is_probed):
             hint = min(answer.hint, answer.at - 1, self._log.last)
-            # Where it lacks what it had, that counts no more and is sent again.
+            # If the follower has lost entries that it acknowledged, they no longer count and are sent again.
             follower.match = min(follower.match, hint)
             while hint > max(follower.match, self._log.first - 1) and self._log.term_at(hint) > answer.hint_term:
                 hint -= 1
@@ -222,18 +236,19 @@ class Leader:
             follower.is_probed = True
 
     def begin_again(self, peer: NodeIndex) -> None:
-        """Take note that what was under way to ``peer`` may be lost."""
+        """Return ``peer`` to the probing state, because the messages in flight to it may be lost."""
         follower = self.followers[peer]
-        # One that has accepted nothing in this term is asked where it is; the first entries may be trimmed.
+        # If the follower has accepted nothing in this term, probe from the end of the log, because the first entries
+        # may have been trimmed.
         follower.next = follower.match + 1 if follower.match else self._log.last + 1
         follower.is_probed = True
         follower.tried = 0
 
     def replicate(self, group: int, first: int, entry: bytes, commit: int, out: Output) -> None:
-        """Send what was just appended, ``entry`` at ``first`` and any after it; a heartbeat is to follow soon."""
+        """Send the newly appended entries, which start with ``entry`` at ``first``, and end a quiet period."""
         if self._soon < self.beat_at:
             self.beat_at = self._soon
-        # Mostly it is one entry, and the only one that they lack: all get the same message.
+        # Usually there is one new entry and the followers have all others, so they share one message.
         alone = Append(self.term, first - 1, self.term, (self.term,), (entry,), commit)
         for peer, follower in self.followers.items():
             if follower.is_probed:
@@ -245,20 +260,20 @@ class Leader:
                 self.append_to(group, peer, commit, out)
 
     def append_to(self, group: int, peer: NodeIndex, commit: int, out: Output, *, even_empty: bool = False) -> None:
-        """Send ``peer`` what it lacks, or have it sent a snapshot."""
+        """Send ``peer`` its missing entries, or request a snapshot for it if they have been trimmed."""
         if self.followers[peer].next < self._log.first:
             out.lacking[group, peer] = None
         elif (message := self.next_append(peer, commit, even_empty=even_empty)) is not None:
             out.messages.append(Outgoing(group, peer, message, AT_ONCE))
 
     def _is_far(self, follower: Follower) -> bool:
-        # What it has not answered for must still be there if it is to be sent again.
+        # Pipelining requires that unacknowledged entries are still in the log, so that they can be sent again.
         return follower.next - follower.match > _MOST_UNANSWERED or follower.match + 1 < self._log.first
 
     def next_append(self, peer: NodeIndex, commit: int, *, even_empty: bool = False) -> Message | None:
-        """Return what ``peer`` lacks, as much as a message holds; None where nothing is to be sent.
+        """Return the next AppendEntries message for ``peer``, or None if there is nothing to send.
 
-        Entries that were trimmed cannot be sent; a follower that lacks them needs a snapshot.
+        Trimmed entries cannot be sent. A follower that lacks them needs a snapshot.
         """
         follower, log = self.followers[peer], self._log
         first = follower.next
@@ -276,7 +291,7 @@ class Leader:
             ends = accumulate(map(len, entries))
             entries = entries[: max(1, sum(end <= _MOST_BYTES for end in ends))]
         if first > self.start:
-            # These are all its own, and so is the one before.
+            # These entries and the preceding one are all from the current term.
             previous_term, terms = self.term, (self.term,) * len(entries)
         else:
             previous_term = log.term_at(first - 1)

@@ -1,4 +1,4 @@
-"""One group's part of the node's log, and how far it is durable."""
+"""The Raft log and hard state of one group, stored in the node's shared commit log."""
 
 from __future__ import annotations
 
@@ -12,25 +12,34 @@ from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import HardState, RaftLog
 
 _ENTRY_BYTES = 64
-"""What an entry takes in memory beside its bytes."""
+"""The memory overhead of one entry, in addition to its payload."""
 _TRIMMED_ENTRIES, _TRIMMED_BYTES = 128, 256 << 10
 _PIN_SECONDS = 10.0
 """How long entries are kept for a node whose transfer makes no progress."""
 _VOTERS = 1 << 31
-"""Groups from here on have no log: each one's state marks the replica of the group below as a voter."""
+"""A flag for pseudo-groups without a log. Their hard state marks the replica of the real group as a voter."""
 _TAKEOVERS = 1 << 30
-"""These groups have no log either: each one's state records the takeover in which the replica began to take part."""
+"""Another flag for pseudo-groups. Their hard state records the takeover in which the replica began to take part."""
 
 
 class GroupLog:
-    """Entries count from 1; ``first`` is the first one that is kept.
+    """The Raft log of one replica. Indexes start at 1.
 
-    ``place`` numbers the taking over of another node's replica, 0 if there was none: what was marked as a voter before
-    that is none by now. ``learner`` is 0 for a voter; a learner's number (see :mod:`.quorum`) grows with each loss of
-    its votes. ``state_lsn`` and ``append_lsn`` are what must be durable before one may answer for them. ``size_bytes``
-    is the memory that the entries take, about. ``is_whole`` is False while a snapshot is taken, whose records are yet
-    to come: then ``last`` is its last entry. It is also False if the log has lost entries that were applied.
-    Invariant: ``durable`` entries are in the node's log for good, and are those that are read here.
+    ``place`` identifies the takeover in which this node replaced another node's replica, and is 0 if there was none. A
+    voter mark from before that takeover is invalid.
+
+    Invariant: the entries up to ``durable`` are persisted in the node's commit log, and are the same entries that reads
+    of this log return.
+
+    Attributes:
+        first: The index of the first entry that has not been trimmed.
+        learner: 0 for a voter. For a learner (see :mod:`.quorum`), a number that increases each time that it loses its
+            state.
+        state_lsn: The LSN that must be durable before a message may report the hard state.
+        append_lsn: The LSN that must be durable before the appended entries may be acknowledged.
+        size_bytes: The approximate memory use of the entries.
+        is_whole: False while a snapshot is being installed, in which case ``last`` is the snapshot's last included
+            index. It is also False if the log has lost entries that were applied.
     """
 
     def __init__(self, log: RaftLog, group: int, start: int, place: int = 0) -> None:
@@ -38,14 +47,15 @@ class GroupLog:
         self._group, self._start, self._place = group, start, place
         self._pending: deque[tuple[Lsn, int]] = deque()
         self.learner = 0
-        # What was appended since somebody last set this to 0.
+        # The bytes appended since a caller last reset this counter to 0.
         self.fresh_bytes = 0
-        # By node that copies this replica: the index after which it needs the entries, and when it last made progress.
+        # For each node that is copying this replica, the index after which it needs the entries and the time of its
+        # last progress.
         self.pins: dict[NodeIndex, tuple[int, float]] = {}
         self.reload()
 
     def reload(self) -> None:
-        """Take up what the node's log holds: at the start, and after an append that failed."""
+        """Load the state from the node's commit log, at start-up or after a failed append."""
         self.term, self.vote = self._log.hard_state(self._group)
         self.first = self._log.first_index(self._group)
         self.last = self._log.last_index(self._group)
@@ -71,7 +81,7 @@ class GroupLog:
         """Record that the source's term and vote are obsolete, because this replica takes part from now on.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         if self._place and not self.has_taken_over:
             self._log.save_hard_state(_TAKEOVERS | self._group, HardState(1, self._place))
@@ -80,7 +90,7 @@ class GroupLog:
         """Continue a log that has lost applied entries from its data. Only a group's sole replica may do that.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         if self.applied > self.last:
             after = self._log.trim(self._group, self.applied, max(self.term, 1))
@@ -88,10 +98,10 @@ class GroupLog:
             self.state_lsn = after
 
     def admit(self) -> None:
-        """Note that this replica has forgotten nothing that still counts.
+        """Promote this replica to a voter, because none of the state that it may have lost matters any more.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         self._mark()
 
@@ -106,20 +116,20 @@ class GroupLog:
             self.learner = self._start
 
     def lose_votes(self) -> None:
-        """Note that this replica may have forgotten votes and entries.
+        """Demote this replica to a learner, because it may have lost votes and entries.
 
         Raises:
-            ReadOnly: the disk is full; the next start would not know.
+            ReadOnly: The disk is full, so the demotion would not survive a restart.
         """
         self._become_learner()
         if self._is_marked:
             self.state_lsn = self._log.forget(_VOTERS | self._group)
 
     def remove(self) -> None:
-        """Forget everything: this node has no replica of the group any more.
+        """Delete all state of the group, because this node no longer has a replica of it.
 
         Raises:
-            ReadOnly: the disk is full; some of it may still be there.
+            ReadOnly: The disk is full. Some of the state may remain.
         """
         for group in (_VOTERS | self._group, self._group, _TAKEOVERS | self._group):
             if group in self._log.groups():
@@ -127,13 +137,13 @@ class GroupLog:
         self.reload()
 
     def clear(self) -> None:
-        """Forget all entries, as a learner may; the term and the vote in it stay.
+        """Discard all entries and become a learner. The current term and vote are kept.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed but that this is a learner.
+            ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         if self.last:
-            # What it has acknowledged counts no more, also if it was a learner before.
+            # Its acknowledgements are now invalid, so it needs a new number even if it was already a learner.
             self.learner = 0
         self.lose_votes()
         self._log.forget(self._group)
@@ -142,15 +152,18 @@ class GroupLog:
         self.state_lsn = after
 
     def begin_snapshot(self, index: int, term: int) -> None:
-        """Let the log begin after the entry ``index`` of ``term``, and the data be incomplete up to there.
+        """Start installing a snapshot whose last included entry has ``index`` and ``term``.
 
-        A voter stays one: by the snapshot's last entry, which is committed, it votes for nobody who lacks any that is.
+        The log restarts after that entry, and the data is incomplete until :meth:`end_snapshot`. A voter remains a
+        voter. This is safe because the snapshot's last entry is committed, and the replica still rejects candidates
+        whose logs are behind it.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed but that this is a learner.
+            ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         is_voter = not self.learner
-        # Until the last of these records is durable it is a learner: a power cut may keep any number of them.
+        # The replica is a learner until the last of these records is durable, because a power failure may preserve only
+        # some of them.
         self.clear()
         after = self._log.trim(self._group, index, term)
         if is_voter:
@@ -159,29 +172,29 @@ class GroupLog:
         self.state_lsn = after
 
     def end_snapshot(self) -> None:
-        """Take note that the data have all of the snapshot.
+        """Record that the snapshot is completely installed.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         after = self._log.apply(self._group, self.last, (), ())
         self.reload()
         self.state_lsn = after
 
     def save(self, term: int, vote: int) -> None:
-        """Note the term and the vote in it (0: none).
+        """Persist the current term and the vote in that term. A ``vote`` of 0 means no vote.
 
         Raises:
-            ReadOnly: the disk is full; nothing was noted.
+            ReadOnly: The disk is full. Nothing was saved.
         """
         self.state_lsn = self._log.save_hard_state(self._group, HardState(term, vote))
         self.term, self.vote = term, vote
 
     def votes_for(self, candidate: NodeIndex, question: Vote) -> bool:
-        """Say whether ``candidate`` gets this replica's vote, and note its term and the vote unless it is a trial.
+        """Return whether to vote for ``candidate``. Persist the term and the vote unless this is a pre-vote.
 
         Raises:
-            ReadOnly: the disk is full; nothing was noted.
+            ReadOnly: The disk is full. Nothing was saved.
         """
         is_complete = (question.last_term, question.last_index) >= (self.term_at(self.last), self.last)
         vote = self.vote if question.term == self.term else 0
@@ -192,10 +205,10 @@ class GroupLog:
         return is_given
 
     def append(self, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> None:
-        """Let ``entries`` stand from ``first`` on, and nothing after them.
+        """Write ``entries`` starting at index ``first``, and discard any existing entries from that index on.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         replaced_bytes = _size(self.entries(first, self.last)) if first <= self.last else 0
         self.append_lsn = self._log.append(self._group, first, terms, entries)
@@ -209,37 +222,37 @@ class GroupLog:
         self._pending.append((self.append_lsn, self.last))
 
     def persisted(self, lsn: Lsn) -> None:
-        """Take note that everything up to ``lsn`` is durable."""
+        """Record that the commit log is durable up to ``lsn``."""
         while self._pending and self._pending[0][0] <= lsn:
             self.durable = self._pending.popleft()[1]
 
     def is_unsynced(self, durable: Lsn) -> bool:
-        """Say whether something was written that is not durable yet."""
+        """Return whether this group has written anything after the LSN ``durable``."""
         return self.append_lsn > durable or self.state_lsn > durable
 
     @property
     def applied(self) -> int:
-        """The index up to which entries are in the data."""
+        """The index of the last entry that was applied to the state machine."""
         return self._log.applied_index(self._group)
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at ``index``; 0 where there is none in front of the first."""
+        """Return the term of the entry at ``index``, or 0 for index 0."""
         return self._log.term(self._group, index) if index else 0
 
     def entries(self, first: int, last: int) -> list[bytes]:
-        """Return the entries from ``first`` to ``last``, both included."""
+        """Return the entries from ``first`` to ``last`` inclusive."""
         return self._log.entries(self._group, first, last)
 
     def has(self, index: int, term: int) -> bool:
-        """Say whether the entry at ``index`` is there and has that term; one that was trimmed was committed."""
+        """Return whether the log has an entry with this index and term. A trimmed entry is committed and matches."""
         if index > self.last or not self.is_whole:
             return False
         return index < self.first - 1 or self.term_at(index) == term
 
     def hint(self, index: int, term: int, commit: int) -> int:
-        """Return the last index where this log may be the leader's, which has ``term`` at ``index``.
+        """Return the highest index at which this log could match a leader's log that has ``term`` at ``index``.
 
-        Where a snapshot was broken off that is none: only another one helps.
+        The result is 0 after an interrupted snapshot, because the replica then needs another snapshot.
         """
         if not self.is_whole:
             return 0
@@ -249,10 +262,10 @@ class GroupLog:
         return hint
 
     def take(self, previous: int, terms: Sequence[int], entries: Sequence[bytes], commit: int) -> None:
-        """Let a leader's entries stand after ``previous``; those that are here already stay, with what follows them.
+        """Append a leader's entries after index ``previous``. The log is truncated only if an entry conflicts.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         if previous == self.last and terms:
             self.append(previous + 1, terms, entries)
@@ -265,10 +278,10 @@ class GroupLog:
             self.append(previous + 1 + known, terms[known:], entries[known:])
 
     def trim(self, index: int) -> None:
-        """Keep no entries up to ``index``, which this replica has applied.
+        """Discard the entries up to ``index``, which must have been applied.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         if index >= self.first and self.is_whole:
             gone_bytes = _size(self.entries(self.first, index))
@@ -294,10 +307,10 @@ class GroupLog:
         return min([self.applied, *(index for index, _ in self.pins.values())])
 
     def let_go(self, dispensable: int) -> None:
-        """Keep no entries up to ``dispensable``, which no replica needs: many at a time, or large ones."""
+        """Trim the entries up to ``dispensable``, which no replica needs, once they are numerous or large enough."""
         enough = self.first + (_TRIMMED_ENTRIES if self.size_bytes < _TRIMMED_BYTES else 0)
         if dispensable >= enough and (index := min(dispensable, self.unpinned)) >= enough:
-            # A full disk has no room for the note; the entries can stay.
+            # A full disk has no room for the trim record, and keeping the entries is harmless.
             with suppress(ReadOnly):
                 self.trim(index)
 
@@ -305,7 +318,7 @@ class GroupLog:
         """Trim the older half of the entries by size, but none after ``limit``, which must be applied.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         index, left_bytes = self.first - 1, self.size_bytes // 2
         for entry in self.entries(self.first, max(min(limit, self.last), index)):

@@ -1,6 +1,7 @@
-"""What the replicas of a Raft group say to each other. Every message carries its sender's term.
+"""The messages between the replicas of a Raft group. Every message carries a term.
 
-``learner`` in an answer is 0 where its sender is a voter, else a number that grows with each loss: see :mod:`.quorum`.
+The ``learner`` field of a response is 0 if the sender is a voter. Otherwise it is a number that increases each time
+that the sender loses its state. See :mod:`.quorum`.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ AT_ONCE = Lsn(0)
 
 
 class Vote(NamedTuple):
-    """Asks for a vote in ``term``. ``is_trial`` (PreVote): would you give it? Nothing changes by asking.
+    """A request for a vote in ``term``.
 
-    ``is_handover``: the leader itself has named the candidate, so that nobody need wait for its silence.
+    Attributes:
+        is_trial: This is a pre-vote, which changes no state on the receiver.
+        is_handover: The election is part of a leader transfer, so voters need not wait for an election timeout.
     """
 
     term: int
@@ -26,7 +29,7 @@ class Vote(NamedTuple):
 
 
 class VoteAnswer(NamedTuple):
-    """``term`` is the one that was asked about where the vote is given, else the sender's own."""
+    """The response to RequestVote. ``term`` is the requested term if the vote is granted, else the sender's term."""
 
     term: int
     is_given: bool
@@ -35,7 +38,7 @@ class VoteAnswer(NamedTuple):
 
 
 class Append(NamedTuple):
-    """Entries after ``previous_index``; none of them asks whether the follower has that one."""
+    """The entries that follow ``previous_index``. A message without entries only checks that the logs match there."""
 
     term: int
     previous_index: int
@@ -46,9 +49,11 @@ class Append(NamedTuple):
 
 
 class AppendAnswer(NamedTuple):
-    """Where accepted: the log is the leader's up to ``at``, durably. Else ``at`` was asked about and is not so.
+    """The response to AppendEntries.
 
-    ``hint`` is then where it may be so: no later index can. ``hint_term`` is the term of the entry there.
+    If the append was accepted, the follower's log durably matches the leader's up to ``at``. If it was rejected, ``at``
+    is the index at which the consistency check failed. ``hint`` is then the highest index that could match, and
+    ``hint_term`` is the term of the follower's entry at that index.
     """
 
     term: int
@@ -60,9 +65,12 @@ class AppendAnswer(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """``round`` numbers the leader's rounds in its term, ``dispensable`` ends the entries that no replica needs.
+    """The leader's heartbeat.
 
-    ``admitted`` is the start of a learner that is a voter from now on, 0 for none.
+    Attributes:
+        round: The number of the heartbeat round within this term.
+        dispensable: The index up to which no replica needs the entries.
+        admitted: The start number of the learner that this heartbeat promotes to a voter, or 0.
     """
 
     term: int
@@ -73,7 +81,7 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatAnswer(NamedTuple):
-    """Confirms the leader of ``term`` for ``round``."""
+    """An acknowledgement that the sender recognized the leader of ``term`` in heartbeat round ``round``."""
 
     term: int
     round: int
@@ -81,7 +89,7 @@ class HeartbeatAnswer(NamedTuple):
 
 
 class TakeOver(NamedTuple):
-    """The leader asks the receiver to stand for election at once."""
+    """The leader's request that the target of a leader transfer start an election immediately."""
 
     term: int
 
@@ -90,7 +98,7 @@ Message: TypeAlias = Vote | VoteAnswer | Append | AppendAnswer | Heartbeat | Hea
 
 
 class Outgoing(NamedTuple):
-    """``message`` may leave when all up to ``after`` is durable; at once where that is 0."""
+    """A message that may be sent once the commit log is durable up to ``after``, or immediately if that is 0."""
 
     group: int
     peer: NodeIndex
@@ -99,11 +107,13 @@ class Outgoing(NamedTuple):
 
 
 class Output:
-    """What the groups of a node want done, collected in one step.
+    """The output of all Raft groups of a node during one step.
 
-    ``advanced`` names the groups of which more entries can be applied. ``reads`` holds the tokens of reads that may be
-    answered from what is applied, ``lost_reads`` those that this node cannot answer any more. ``lacking`` has groups
-    with followers that need a snapshot.
+    Attributes:
+        advanced: The groups that have more entries to apply.
+        lacking: The pairs of group and follower that need a snapshot.
+        reads: The tokens of the reads that can now be served from the applied state.
+        lost_reads: The tokens of the reads that this node can no longer serve.
     """
 
     __slots__ = ("advanced", "lacking", "lost_reads", "messages", "reads")

@@ -1,8 +1,8 @@
-"""Who counts towards a quorum.
+"""Raft quorums in the presence of learners.
 
-A *learner* is a replica that may have forgotten votes and entries: its directory is new, emptied or an older copy. It
-counts only where every member does. So a new group can begin, and replicas that were emptied while the others are away
-agree on nothing by themselves.
+A *learner* is a replica that may have lost votes and entries, because its data directory is new, emptied or restored
+from an older copy. A quorum is either a majority of the members that consists only of voters, or all members. A new
+group can therefore bootstrap, but emptied replicas cannot decide anything while the others are unavailable.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _Number = TypeVar("_Number", int, float)
 
 
 def reached(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
-    """Return the largest value that a quorum has reached; each member has one, and says whether it is a learner."""
+    """Return the highest value that a quorum has reached. Both arguments have one item per member."""
     needed = len(values) // 2
     if True not in learners:
         return sorted(values)[~needed]
@@ -24,16 +24,16 @@ def reached(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
 
 
 class Ballot:
-    """The votes that a candidate has. In a trial (PreVote) they are promises, and nobody's term changes."""
+    """The votes that a candidate has received in an election, or in a pre-vote, which changes no terms."""
 
     def __init__(self, members: int, *, is_trial: bool) -> None:
         self.is_trial = is_trial
         self._members = members
-        # By short id: whether the member that gave its vote is a learner.
+        # Whether each member that granted its vote is a learner, by short id.
         self._given: dict[int, bool] = {}
 
     def is_won_with(self, member: int, is_learner: bool) -> bool:
-        """Count a member's vote; say whether that makes a quorum."""
+        """Count a member's vote, and return whether the candidate now has a quorum."""
         self._given[member] = is_learner
         voters = sum(not each for each in self._given.values())
         return 2 * voters > self._members or len(self._given) == self._members

@@ -1,1 +1,1 @@
-"""What both modes need, pure: no clock, socket, file, thread or global randomness."""
+"""The code that both modes share. It uses no clock, socket, file, thread or global source of randomness."""

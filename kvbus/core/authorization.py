@@ -1,4 +1,4 @@
-"""What a client may do: decided once for each key, looked up with each message."""
+"""Role-based authorization. Permissions are resolved once per client credential and checked for each message."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from types import MappingProxyType
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unauthorized
 
-# Clients introduce themselves and learn where keys lie before anything else; kvbus status asks for faults in force.
+# Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
 _ANYBODY = frozenset({"hello", "ping", "topology", "stats", "admin.faults"})
 _READS = _ANYBODY | {"get", "mget", "scan", "watch"}
 _WRITES = _READS | {"put", "mput", "delete", "cas", "incr", "update"}
 ROLES: Mapping[str, Collection[str]] = MappingProxyType({"read": _READS, "write": _WRITES, "admin": _WRITES})
-"""The operations of each role; an admin also has all that begin with ``admin.``."""
+"""The operations that each role permits. The admin role also permits every operation that starts with ``admin.``."""
 _SHOWN = 64
 WITHDRAWN = "withdrawn"
-"""The ``cause`` of a refusal that a new connection, with the key that the client has by now, may mend."""
+"""The ``cause`` of a rejection for revoked credentials. Reconnecting with newer credentials may succeed."""
 
 
 class Grant:
-    """What the client ``name`` may do: the operations of its role, in ``keyspaces`` or, where that is None, in all."""
+    """The permissions of the client ``name``: a role that applies to ``keyspaces``, or to all if that is None."""
 
     __slots__ = ("_operations", "keyspaces", "name", "role")
 
@@ -31,10 +31,10 @@ class Grant:
         self._operations = ROLES[role]
 
     def check(self, op: str, fields: Mapping[str, object]) -> None:
-        """Let an operation pass.
+        """Check that the client may perform the operation.
 
         Raises:
-            Unauthorized: it is not this client's to do; the message says who may.
+            Unauthorized: The client's role or keyspaces do not permit it. The message names the requirement.
         """
         if op not in self._operations and not (self.role == "admin" and op.startswith("admin.")):
             needed = next((role for role in ("read", "write") if op in ROLES[role]), "admin")
@@ -47,16 +47,16 @@ class Grant:
 
 
 class Withdrawn(Grant):
-    """What a client may do whose key was taken off the list while it was connected: be told so."""
+    """The permissions of a client whose credentials were revoked while it was connected."""
 
     def __init__(self) -> None:
         super().__init__("?", "read", ())
 
     def check(self, op: str, fields: Mapping[str, object]) -> None:
-        """Refuse all but an introduction.
+        """Reject every operation except ``hello``.
 
         Raises:
-            Unauthorized: always.
+            Unauthorized: The operation is not ``hello``.
         """
         if op != "hello":
             raise Unauthorized("this client's key was withdrawn; ask for a new one", details={"cause": WITHDRAWN})

@@ -1,4 +1,4 @@
-"""Which keys were written lately on this node, as long as somebody wants to know."""
+"""An in-memory log of the keys that were recently written on this node. It is active only while clients watch."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ _MOST_BYTES = 16 << 20
 
 
 class ChangeLog:
-    """The names of keys, each once, in the order of their last change, which has a number.
+    """A bounded list of distinct keys, ordered by the sequence number of their latest change.
 
-    ``is_on`` says whether writes are to be told here. What no longer fits is forgotten, the oldest first.
+    Writers report keys only while ``is_on`` is True. When the log is full, the oldest keys are evicted.
     """
 
     __slots__ = ("_bytes", "_known_after", "_numbers", "is_on", "last")
@@ -21,20 +21,20 @@ class ChangeLog:
     def __init__(self) -> None:
         self.is_on = False
         self.last: int = 0
-        """The newest change's number."""
-        # What changed up to here is not known.
+        """The sequence number of the newest change."""
+        # Changes up to this sequence number are no longer known.
         self._known_after = 0
         self._numbers: OrderedDict[bytes, int] = OrderedDict()
         self._bytes = 0
 
     def switch(self, is_on: bool) -> None:
-        """Begin to take note of changes, or end it."""
+        """Start or stop recording changes."""
         if is_on != self.is_on:
             self.is_on = is_on
             self.lose()
 
     def add(self, keys: Iterable[bytes]) -> None:
-        """Take note of keys that are written now."""
+        """Record a write to each of ``keys``."""
         numbers = self._numbers
         for key in keys:
             self.last += 1
@@ -48,14 +48,14 @@ class ChangeLog:
             self._bytes -= len(key)
 
     def lose(self) -> None:
-        """Forget everything: so much was written that whoever wants to know has to look."""
+        """Discard all recorded changes, for example after a bulk write. Watchers must then scan the keys again."""
         self.last += 1
         self._known_after = self.last
         self._numbers.clear()
         self._bytes = 0
 
     def keys_after(self, number: int) -> list[bytes] | None:
-        """Return all keys that changed after ``number``, or None if some of them are forgotten."""
+        """Return all keys that changed after ``number``, or None if some of those changes are no longer known."""
         if number < self._known_after:
             return None
         return [key for key, _ in takewhile(lambda entry: entry[1] > number, reversed(self._numbers.items()))]
@@ -63,9 +63,10 @@ class ChangeLog:
     def since(
         self, number: int, heads: Container[bytes], head_bytes: int, prefix: bytes, most: int
     ) -> tuple[list[bytes], int] | None:
-        """Return the first ``most`` keys that changed after ``number``, and the number to go on from.
+        """Return the first ``most`` matching keys that changed after ``number``, and the number to resume from.
 
-        Only those count whose first ``head_bytes`` are in ``heads``, with ``prefix`` behind. None: that is not known.
+        A key matches if its first ``head_bytes`` bytes are in ``heads`` and are followed by ``prefix``. The keys are
+        returned without their heads. The result is None if the changes after ``number`` are not known.
         """
         if number < self._known_after or number > self.last:
             return None

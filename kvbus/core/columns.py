@@ -1,7 +1,7 @@
-"""Columns of byte strings: the one layout that peer frames and the commit log share.
+"""The columnar encoding of byte strings that peer frames and the commit log share.
 
-A column is ``count u32 | length u32 × count | bytes``, little-endian; the length ``0xFFFFFFFF`` stands for an
-absent item. Batches carry columns instead of a map an op, so that one encode serves every peer and the log.
+A column is ``count u32 | length u32 × count | bytes``, little-endian. The length ``0xFFFFFFFF`` marks an absent item.
+Batches carry columns instead of one map per operation, so a batch is encoded once for all peers and the log.
 Source: FORMATS.md, "Columns".
 """
 
@@ -17,17 +17,17 @@ ABSENT = 0xFFFFFFFF
 _COUNT = Struct("<I")
 _COUNT_BYTES = _COUNT.size
 _FEW = 16
-# One item is the usual case where nothing is packed.
+# A column usually has one item when the client does not batch its operations.
 _ONE_HEAD = Struct("<II")
 _ABSENT_LENGTH = pack("<I", ABSENT)
 
 
 class ColumnError(ValueError):
-    """The bytes are not a column."""
+    """The bytes are not a valid column."""
 
 
 def pack_column(items: Sequence[bytes | None]) -> bytes:
-    """Encode ``items``; an item may be absent (``None``) or empty."""
+    """Encode ``items`` as a column. An item may be absent (``None``) or empty."""
     count = len(items)
     absent = items.count(None)
     if absent == count > 0:
@@ -39,7 +39,7 @@ def pack_column(items: Sequence[bytes | None]) -> bytes:
 
 
 def pack_full_column(items: Sequence[bytes]) -> bytes:
-    """Encode ``items``, of which none is absent."""
+    """Encode a column that has no absent items."""
     count = len(items)
     if count == 1:
         return _ONE_HEAD.pack(1, len(items[0])) + items[0]
@@ -47,10 +47,10 @@ def pack_full_column(items: Sequence[bytes]) -> bytes:
 
 
 def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int]:
-    """Decode the column that starts at ``offset``; return its items and the offset after it.
+    """Decode the column that starts at ``offset``, and return its items and the offset after it.
 
     Raises:
-        ColumnError: the column does not fit into ``data``.
+        ColumnError: The column is truncated.
     """
     lengths, start = _unpack_lengths(data, offset)
     if absent := lengths.count(ABSENT):
@@ -60,10 +60,10 @@ def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int
 
 
 def unpack_full_column(data: bytes, offset: int = 0) -> tuple[list[bytes], int]:
-    """Decode a column of which no item may be absent.
+    """Decode a column that must have no absent items, and return its items and the offset after it.
 
     Raises:
-        ColumnError: the column does not fit into ``data``, or an item is absent.
+        ColumnError: The column is truncated, or an item is absent.
     """
     lengths, start = _unpack_lengths(data, offset)
     if ABSENT in lengths:
@@ -72,10 +72,10 @@ def unpack_full_column(data: bytes, offset: int = 0) -> tuple[list[bytes], int]:
 
 
 def count_items(data: bytes, offset: int = 0) -> int:
-    """Return how many items the column that starts at ``offset`` has.
+    """Return the number of items in the column that starts at ``offset``.
 
     Raises:
-        ColumnError: there is no column.
+        ColumnError: The column's header is truncated.
     """
     if offset + _COUNT_BYTES > len(data):
         raise ColumnError(f"column head at {offset} is cut short")
@@ -107,7 +107,7 @@ def _unpack_present(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[
 
 @lru_cache(maxsize=2048)
 def _numbers(count: int) -> Struct:
-    """Return the layout of so many u32; the module's own cache forgets all when it has a hundred."""
+    """Return the layout of ``count`` u32 values. The cache of ``struct`` is cleared whenever it has 100 entries."""
     return Struct(f"<{count}I")
 
 

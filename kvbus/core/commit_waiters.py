@@ -1,4 +1,4 @@
-"""What waits for the disk: nothing is promised to anyone before the log has it."""
+"""Callbacks that wait for the commit log, so that no write is acknowledged before it is durable."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine
 
 Durable = Callable[[bool, float, Effects], None]
-"""Called once with True when the awaited batch is durable, with False when its append failed; and with the time."""
+"""A callback that receives whether the batch is durable (False if its append failed), the time and the effects."""
 
 
 class CommitWaiters:
-    """The actions of one mode that wait for the engine's log.
+    """The callbacks of one mode that wait for the engine's commit log.
 
-    Invariant: an action that was handed in runs exactly once, in log order.
+    Invariant: each registered callback runs exactly once, in log order.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -24,11 +24,11 @@ class CommitWaiters:
         self._waiting: deque[tuple[Lsn, Durable]] = deque()
 
     def when_durable(self, lsn: Lsn, act: Durable) -> None:
-        """Run ``act`` as soon as everything up to ``lsn`` survives a crash."""
+        """Run ``act`` as soon as the commit log is durable up to ``lsn``."""
         self._waiting.append((lsn, act))
 
     def when_synced(self, act: Durable, now: float, out: Effects) -> None:
-        """Run ``act`` as soon as all that reads see now survives a crash; at once where it does already."""
+        """Run ``act`` as soon as every write that is now visible is durable, or immediately if that is already so."""
         unsynced = self.unsynced()
         if unsynced is None:
             act(True, now, out)
@@ -36,12 +36,12 @@ class CommitWaiters:
             self.when_durable(unsynced, act)
 
     def unsynced(self) -> Lsn | None:
-        """Return the number of the newest batch that reads see and a crash would lose, or None."""
+        """Return the LSN of the newest batch that is visible to reads but not yet durable, or None."""
         applied = self._engine.applied_lsn
         return applied if applied > self._engine.durable_lsn else None
 
     def take(self, tick: Tick, out: Effects) -> None:
-        """Run what the commit that ended decides: first what became durable, then what never will."""
+        """Run the callbacks for a finished commit: first those of durable batches, then those of failed batches."""
         waiting = self._waiting
         if tick.persisted is not None:
             while waiting and waiting[0][0] <= tick.persisted:

@@ -1,4 +1,4 @@
-"""Digests of a node's own copies: equal copies have equal ones, whoever compares them."""
+"""Digests of a node's local replicas. Identical replicas have the same digest on every node."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from kvbus.core.types import NodeIndex
 from kvbus.ports.engine import Engine
 
 _DIGEST_BYTES = 8
-# Above every key of a partition: keys are shorter.
+# This sorts after every key of a partition, because keys are shorter.
 _AFTER_ALL_KEYS = b"\xff" * 2048
 
 
 def copy_digests(engine: Engine, topology: Topology, node: NodeIndex, keyspace: Keyspace) -> dict[int, str]:
-    """Return the digest (hex) of each partition of ``keyspace`` that ``node`` owns; it reads all of them.
+    """Read every partition of ``keyspace`` that ``node`` owns, and return the hexadecimal digest of each.
 
     Raises:
-        CorruptionError: a copy cannot be read.
+        CorruptionError: A replica is corrupt.
     """
     return {
         partition: _digest(engine, keyspace.engine_head(partition))

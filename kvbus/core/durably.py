@@ -1,4 +1,4 @@
-"""The name under which plug-ins may know :mod:`kvbus.core.commit_waiters`."""
+"""An alias of :mod:`kvbus.core.commit_waiters` that keeps the imports of plug-ins working."""
 
 from kvbus.core.commit_waiters import CommitWaiters as Durably
 from kvbus.core.commit_waiters import Durable

@@ -1,4 +1,4 @@
-"""Periodic maintenance as data: the runtime's scheduler and the simulated world drive the same table."""
+"""Periodic maintenance jobs. The runtime's scheduler and the simulator run the same table of jobs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Job:
-    """One maintenance job: what to call, and how often in seconds. It runs between two steps of its node."""
+    """A function that is called every ``every_seconds`` seconds, between two steps of its node."""
 
     name: str
     every_seconds: float

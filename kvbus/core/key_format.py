@@ -1,4 +1,4 @@
-"""Engine keys as people read them: ``space/partition/key``, such as ``32672d92/12/user:1``."""
+"""Human-readable engine keys in the form ``space/partition/key``, such as ``32672d92/12/user:1``."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _HEAD = Struct(">IH")
 
 
 def engine_key_text(key: bytes, most: int | None = None) -> str:
-    """Return the keyspace's number in hexadecimal, the partition and the user key; what is no text is escaped.
+    """Format an engine key as the hexadecimal keyspace number, the partition and the escaped user key.
 
-    A key that is cut off inside its head, as a separator may be, is given in hexadecimal. With ``most`` the text has
-    at most so many characters and ends in … where it was longer.
+    A key that is shorter than its head, such as a separator key, is shown in hexadecimal. Text that is longer than
+    ``most`` characters is truncated to that length and ends in an ellipsis.
     """
     if len(key) < ENGINE_HEAD_BYTES:
         text = f"0x{key.hex()}"
@@ -24,7 +24,7 @@ def engine_key_text(key: bytes, most: int | None = None) -> str:
 
 
 def escaped(data: bytes) -> str:
-    r"""Return bytes as text that says exactly which they are: ``\xNN`` for what is no UTF-8, ``\\`` for a backslash."""
+    r"""Decode bytes unambiguously, with ``\xNN`` for invalid UTF-8 and ``\\`` for a backslash."""
     return "".join(map(_shown, data.decode("utf-8", "surrogateescape")))
 
 

@@ -8,14 +8,14 @@ from struct import pack
 import mmh3
 
 DEFAULT_KEYSPACE = "default"
-"""The one that there is without any configuration, and that a request without ``ks`` means."""
+"""The keyspace that exists without any configuration. A request without ``ks`` uses it."""
 ENGINE_HEAD_BYTES = 6
 AFTER_ALL = b"\xff" * 1025
-"""Sorts after every rest of a user key: those have at most 1024 bytes."""
+"""A bound that sorts after every suffix of a user key, because user keys have at most 1024 bytes."""
 AFTER_KEYS = AFTER_ALL[:-1] + b"\0"
-"""Sorts after the rest of every user key as well, and in front of ``AFTER_ALL``: a mode's own records lie between."""
+"""A lower bound that also sorts after all user keys. A mode's internal records lie between it and ``AFTER_ALL``."""
 BEHIND_ALL = AFTER_ALL
-"""The name under which plug-ins may know it."""
+"""An alias of ``AFTER_ALL`` for plug-ins."""
 
 
 def partition_of_key(engine_key: bytes) -> int:
@@ -26,19 +26,22 @@ def partition_of_key(engine_key: bytes) -> int:
 def space_of(name: str) -> int:
     """Return the keyspace's number in engine keys: the top 32 bits of MurmurHash3_x64_128 of its name.
 
-    A hash and not a counter, so that nodes agree without a catalogue; the configuration refuses two names with one
-    number.
+    A hash, unlike a counter, lets nodes agree on the number without a catalogue. The configuration rejects two names
+    that have the same number.
     """
     return mmh3.hash64(name.encode(), 0, True, signed=False)[0] >> 32
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Keyspace:
-    """One keyspace as every node sees it.
+    """The settings of a keyspace, which are the same on every node.
 
-    ``r`` and ``w`` are numbers of replicas or levels, such as "local_quorum", and targets: a side that cannot meet them
-    still answers, and says ``degraded``; with ``availability = "quorum"`` they are demands. Of concurrent writes
-    clients get all (``conflicts = "siblings"``) or the ``"newest"``.
+    Attributes:
+        r: The read quorum, as a number of replicas or a consistency level such as ``"local_quorum"``.
+        w: The write quorum, in the same form.
+        availability: With ``"always"``, ``r`` and ``w`` are best-effort quorums, and a node that cannot meet them
+            replies with ``degraded``. With ``"quorum"``, they are strict quorums.
+        conflicts: With ``"siblings"``, clients receive all concurrent versions. With ``"newest"``, the last write wins.
     """
 
     name: str
@@ -57,7 +60,7 @@ class Keyspace:
 
     @property
     def preset(self) -> str:
-        """Name the balance between reads and writes that ``n``, ``r`` and ``w`` strike."""
+        """A label for the trade-off between reads and writes that ``n``, ``r`` and ``w`` make."""
         if isinstance(self.r, str) or isinstance(self.w, str):
             return f"R={self.r},W={self.w}"
         if self.n > 1 and self.r == 1 and self.w == self.n:
@@ -67,7 +70,7 @@ class Keyspace:
         return "R+W>N" if self.r + self.w > self.n else "R+W≤N"
 
     def with_copies(self, copies: int) -> Keyspace:
-        """Return it as it is where each key has that many copies: no more of them can be asked for."""
+        """Return this keyspace with the replication factor ``copies``, and with ``r`` and ``w`` capped at it."""
         r, w = (min(size, copies) if isinstance(size, int) else size for size in (self.r, self.w))
         return replace(self, n=copies, r=r, w=w)
 

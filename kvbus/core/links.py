@@ -1,13 +1,14 @@
-"""The state of this node's links to its peers, from direct evidence only.
+"""The state of this node's links to its peers, based on direct observation and not on gossip.
 
-========  ==================================  ======================================================
-state     entered when                        meaning
-========  ==================================  ======================================================
-down      at the start, on ``lost``           nothing is sent; replicas behind it are skipped at once
-up        on ``established``                  frames are sent and answers expected
-silent    nothing heard for ``silent_after``  frames are still sent, but nobody waits for the answer;
-          while an answer is due              only a frame from the peer, or a new link, ends it
-========  ==================================  ======================================================
+======  ==================================  ===============================================================
+state   entered when                        meaning
+======  ==================================  ===============================================================
+down    the node starts, or on ``lost``     Nothing is sent. Requests skip the peer's replicas immediately.
+up      on ``established``                  Frames are sent, and responses are expected.
+silent  a response is outstanding, and      Frames are still sent, but requests do not wait for the peer.
+        nothing has arrived for             Only a frame from the peer or a new link ends this state.
+        ``silent_after`` seconds
+======  ==================================  ===============================================================
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MARK_BYTES = 1 << 20
 
 
 class PeerLink:
-    """One peer: whether it can be reached, whether it owes answers, and how long answers take."""
+    """The link to one peer: its state, the number of outstanding responses, and the response latency."""
 
     __slots__ = (
         "_cursor",
@@ -42,10 +43,11 @@ class PeerLink:
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
         self.owed = 0
-        # Since the link came up. ``marks`` has, about once a MiB, a batch and the bytes that were sent up to it.
+        # The byte counts start when the link comes up. About once per MiB, ``marks`` records a batch id and the bytes
+        # sent up to that batch.
         self.sent_bytes = self.taken_bytes = 0
         self.marks: deque[tuple[int, int]] = deque()
-        # Silent from then on, unless it is heard before; inf while it owes nothing.
+        # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
         self.silent_at = inf
         self.hedge_after = hedge_first_seconds
         self._samples: list[float] = []
@@ -53,7 +55,7 @@ class PeerLink:
         self._fresh = 0
 
     def observe(self, seconds: float, hedge_floor: float) -> None:
-        """Add one answer's time; every so often the 99th percentile of the recent ones becomes ``hedge_after``."""
+        """Record a response time, and periodically set ``hedge_after`` to the 99th percentile of recent ones."""
         if len(self._samples) < _SAMPLES:
             self._samples.append(seconds)
         else:
@@ -67,12 +69,21 @@ class PeerLink:
 
 
 class Links:
-    """All peers of one node.
+    """The links of one node to all its peers.
 
-    ``silent_after`` and the hedge bounds are in seconds. A read joins the next replica when one has not answered for
-    ``hedge_after``: the 99th percentile of its recent answers, at least ``hedge_floor``, at first ``hedge_first``. A
-    peer that has yet to take more than ``waiting_bytes`` of writes gets no more until half of them are gone: they would
-    pile up, here or there. ``dc`` is this node's data centre: others there are asked first.
+    A read is hedged, which means that it is also sent to the next replica, when a peer has not responded within the
+    99th percentile of its recent response times.
+
+    Args:
+        me: This node's short id.
+        count: The number of members, including former ones.
+        silent_after: The seconds without a frame after which a peer with an outstanding response is silent.
+        hedge_floor: The minimum delay in seconds before a read is hedged.
+        hedge_first: The delay in seconds that applies until enough response times have been measured.
+        waiting_bytes: The backpressure limit. A peer with more unacknowledged bytes of writes receives no further
+            writes until its backlog has fallen to half of the limit. Writes would otherwise queue up on one of the
+            nodes.
+        dc: This node's data centre. Replicas in it are preferred.
     """
 
     def __init__(
@@ -89,27 +100,28 @@ class Links:
         self.me = me
         self.dc = dc
         self.silent_after = silent_after
-        # No peer falls silent before.
+        # No peer can become silent before this time.
         self.next_silence = inf
         self._hedge_floor = hedge_floor
         self._hedge_first = hedge_first
         self._links = [PeerLink(hedge_first) for _ in range(count)]
-        # Its own disk is what this node may wait for.
+        # A local read waits only for this node's own disk.
         self._links[me].hedge_after = hedge_floor
         self._waiting_bytes = waiting_bytes
         self._up = 1 << me
         self._full = 0
         self.lost_total = 0
-        # Why this node serves nobody, for lack of a peer that has taken it in since its start; else empty.
+        # Why this node rejects all clients, or empty. It is set if peers have rejected the node and none has accepted
+        # it since it started, or if the node has left the cluster.
         self.rejected_reason = ""
         self._was_accepted = self._has_left = False
 
     def grow(self, count: int) -> None:
-        """Follow a topology that has ``count`` members, gone ones included."""
+        """Add links for a topology that has ``count`` members, including former ones."""
         self._links += [PeerLink(self._hedge_first) for _ in range(count - len(self._links))]
 
     def set(self, peer: NodeIndex, is_up: bool) -> None:
-        """Take the transport's word that the link to ``peer`` was established or lost."""
+        """Record that the transport has established or lost the link to ``peer``."""
         link = self._links[peer]
         if link.is_up and not is_up:
             self.lost_total += 1
@@ -124,20 +136,23 @@ class Links:
         self._up = self._up | 1 << peer if is_up else self._up & ~(1 << peer)
 
     def fenced(self, reason: str) -> None:
-        """Take note that nobody would ever get what this node stores, unless a peer has taken it in."""
+        """Record that a peer has rejected this node, and stop serving clients unless another peer has accepted it.
+
+        Writes to a node that no peer accepts would never be replicated.
+        """
         if not self._was_accepted:
             self.rejected_reason = reason
 
     def left(self) -> None:
-        """Take note that this node is no member any more: it serves nobody from here on."""
+        """Record that this node has left the cluster. It rejects all clients from now on."""
         self.rejected_reason, self._has_left = "it is no member of the cluster any more", True
 
     def reachable(self) -> int:
-        """Return the nodes that frames can be sent to, as bits; this node is always one of them."""
+        """Return a bit mask of the nodes that frames can be sent to. It always includes this node."""
         return self._up
 
     def responsive(self, now: float) -> int:
-        """Return the reachable nodes that are not silent, as bits."""
+        """Return a bit mask of the reachable nodes that are not silent."""
         mask = self._up
         for peer, link in enumerate(self._links):
             if now >= link.silent_at:
@@ -145,18 +160,21 @@ class Links:
         return mask
 
     def look_ahead(self, now: float) -> bool:
-        """Say whether a peer may have fallen silent since the last look; ``next_silence`` is when to look again."""
+        """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""
         if now < self.next_silence:
             return False
         self.next_silence = min((link.silent_at for link in self._links if link.silent_at > now), default=inf)
         return True
 
     def writable(self) -> int:
-        """Return the reachable nodes that keep up with what they are sent, as bits."""
+        """Return a bit mask of the reachable nodes that are not under backpressure."""
         return self._up & ~self._full
 
     def sent(self, peer: NodeIndex, now: float, size: int = 0, batch: int = 0) -> None:
-        """Note that ``peer`` owes one more answer; to a write, it is about ``batch``, which has ``size`` bytes."""
+        """Record a request to ``peer`` that expects a response.
+
+        For a write, pass its ``batch`` id and byte ``size``.
+        """
         link = self._links[peer]
         link.owed += 1
         if size:
@@ -165,7 +183,7 @@ class Links:
             self._expect(link, now)
 
     def wrote(self, peer: NodeIndex, size: int, batch: int) -> None:
-        """Note that ``peer`` has the ``size`` bytes of ``batch`` to take, whether or not anybody waits for that."""
+        """Add the ``size`` bytes of ``batch`` to the backlog of ``peer``, whether or not a response is awaited."""
         link = self._links[peer]
         link.sent_bytes += size
         if not link.marks or link.sent_bytes - link.marks[-1][1] >= _MARK_BYTES:
@@ -174,7 +192,7 @@ class Links:
             self._full |= 1 << peer
 
     def heard(self, peer: NodeIndex, now: float) -> None:
-        """Note that something came from ``peer``."""
+        """Record that a frame has arrived from ``peer``."""
         link = self._links[peer]
         if link.owed:
             self._expect(link, now)
@@ -182,7 +200,7 @@ class Links:
             link.silent_at = inf
 
     def took(self, peer: NodeIndex, batch: int) -> None:
-        """Note that ``peer`` has taken all that it was sent up to ``batch``; their numbers grow."""
+        """Record that ``peer`` has processed all writes up to ``batch``. Batch ids increase."""
         link = self._links[peer]
         marks = link.marks
         while marks and marks[0][0] <= batch:
@@ -191,14 +209,14 @@ class Links:
             self._full &= ~(1 << peer)
 
     def settled(self, peer: NodeIndex) -> None:
-        """Note that one answer from ``peer`` came."""
+        """Record that one response has arrived from ``peer``."""
         link = self._links[peer]
         self.forgiven(peer)
         if not link.owed:
             link.silent_at = inf
 
     def forgiven(self, peer: NodeIndex) -> None:
-        """Note that one answer from ``peer`` is no longer waited for; a silent peer stays silent."""
+        """Stop waiting for one response from ``peer``. A silent peer remains silent."""
         link = self._links[peer]
         if link.owed:
             link.owed -= 1
@@ -209,18 +227,22 @@ class Links:
             self.next_silence = link.silent_at
 
     def observe(self, peer: NodeIndex, seconds: float) -> None:
-        """Add the time that one read answer from ``peer`` took."""
+        """Record the response time of one read from ``peer``."""
         self._links[peer].observe(seconds, self._hedge_floor)
 
     def hedge_after(self, peer: NodeIndex) -> float:
-        """Return how long, in seconds, to wait for ``peer`` before another replica is asked as well.
+        """Return how many seconds to wait for ``peer`` before the read is also sent to another replica.
 
-        For this node itself it is ``hedge_floor``.
+        For this node itself, the result is ``hedge_floor``.
         """
         return self._links[peer].hedge_after
 
     def candidates(self, replicas: ReplicaSet, turn: int, now: float) -> list[NodeIndex]:
-        """Return the reachable replicas, best last: this node, then those near it in turn, far ones, silent ones."""
+        """Return the reachable replicas with the most preferred one last.
+
+        This node is preferred, followed by local replicas, remote replicas and silent replicas. ``turn`` rotates the
+        order among replicas of equal rank.
+        """
         reachable, responsive = self._up, self.responsive(now)
         near = replicas.dc_masks.get(self.dc, 0)
         peers = [node for node in replicas.nodes if node != self.me and reachable >> node & 1]
@@ -234,7 +256,7 @@ class Links:
         return peers
 
     def states(self, now: float) -> dict[NodeIndex, str]:
-        """Return each node's state by this node's own evidence: ``up``, ``silent`` or ``down``."""
+        """Return the state of each node as this node observes it: ``up``, ``silent`` or ``down``."""
         responsive = self.responsive(now)
         names: dict[NodeIndex, str] = {}
         for peer in range(len(self._links)):

@@ -1,4 +1,4 @@
-"""From a keyspace's user keys to engine keys and replica sets."""
+"""The mapping from a keyspace's user keys to engine keys and replica sets."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ class Locator:
         return [heads[_hash128(prefix + key) >> shift & last] + key for key in keys]
 
     def locate(self, columns: RequestColumns) -> list[Located]:
-        """Split ``columns`` by unordered replica set; order inside each part is kept."""
+        """Split ``columns`` by replica set, preserving the order of the operations within each part."""
         prefix, shift, heads = self._prefix, self._shift, self._heads
-        # The partition is the topmost bits of the hash's first half, which the integer has as its lower one.
+        # The partition is the top bits of the hash's first 64-bit word, which is the low half of this integer.
         last = len(heads) - 1
         partitions = [_hash128(prefix + key) >> shift & last for key in columns.keys]
         engine_keys = [heads[partition] + key for partition, key in zip(partitions, columns.keys, strict=True)]

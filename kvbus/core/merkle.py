@@ -1,8 +1,8 @@
-"""Hash trees over the keys of one partition: a root over buckets over keys.
+"""Merkle trees over the keys of one partition, with three levels: the root, buckets and keys.
 
-Copies that are equal have equal roots. Where roots differ, buckets tell which keys to look at, so two nodes find one
-changed key among millions in a few kilobytes. A bucket is the sum, modulo 2^64, of its keys' fingerprints: the order of
-the keys does not matter, and equal fingerprints do not cancel out as they would with XOR.
+Identical replicas have equal roots. If the roots differ, the buckets narrow down the keys to compare, so two nodes can
+find one changed key among millions by exchanging a few kilobytes. A bucket is the sum of its keys' fingerprints modulo
+2^64. The sum does not depend on the order of the keys, and equal fingerprints do not cancel out as they would with XOR.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ _BUCKET_SEED = 1
 
 
 def fingerprint(key: bytes, record: bytes) -> int:
-    """Return 64 bits that tell ``record`` at ``key`` from any other one."""
+    """Return a 64-bit hash of ``key`` and its ``record``."""
     return mmh3.mmh3_x64_128_uintdigest(key + record) & _MASK
 
 
 def bucket_of(key: bytes) -> int:
-    """Return the bucket that ``key`` belongs to, whatever stands there."""
+    """Return the bucket of ``key``, which does not depend on its record."""
     return mmh3.hash(key, _BUCKET_SEED, False) % BUCKETS
 
 
 class Tree:
-    """The buckets of one partition's copy; ``keys`` counts what was added."""
+    """The Merkle tree of one replica of a partition. ``keys`` is the number of keys in it."""
 
     __slots__ = ("keys", "sums")
 
@@ -37,7 +37,7 @@ class Tree:
         self.keys = 0
 
     def add(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add keys with their records, each key once."""
+        """Add pairs of key and record. A key must not be added twice."""
         sums = self.sums
         for key, record in pairs:
             bucket = bucket_of(key)
@@ -45,7 +45,7 @@ class Tree:
             self.keys += 1
 
     def replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Count ``new`` at ``key`` instead of ``old``, which was added there; None stands for no record."""
+        """Replace the record ``old`` of ``key``, which must be in the tree, with ``new``. None means no record."""
         if old == new:
             return
         added = 0 if new is None else fingerprint(key, new)
@@ -55,11 +55,11 @@ class Tree:
         self.keys += (new is not None) - (old is not None)
 
     def root(self) -> int:
-        """Return 64 bits that differ where any bucket does."""
+        """Return a 64-bit hash of all buckets."""
         return mmh3.mmh3_x64_128_uintdigest(self.sums.tobytes()) & _MASK
 
     def differing(self, theirs: array[int]) -> list[int]:
-        """Return the buckets in which another copy of the partition differs."""
+        """Return the buckets that differ from those of another replica."""
         if self.sums == theirs:
             return []
         return [bucket for bucket, (mine, other) in enumerate(zip(self.sums, theirs, strict=True)) if mine != other]

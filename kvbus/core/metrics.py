@@ -1,6 +1,6 @@
-"""Counters and histograms that a pure machine can keep; the runtime exports them.
+"""Counters and histograms that the pure state machine updates and the runtime exports.
 
-A histogram takes a whole batch at once, so that the hot path pays once a batch and not once an operation.
+A histogram can record a whole batch in one call, so the hot path pays once per batch and not once per operation.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ SIBLING_BUCKETS = (1, 2, 5, 10, 25, 50, 100)
 
 
 class Histogram:
-    """Counts of durations in seconds, or of what ``bounds`` says; ``counts`` has one more item, for the rest."""
+    """A histogram, by default of durations in seconds. The last item of ``counts`` is the overflow bucket."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -30,9 +30,9 @@ class Histogram:
 
 
 class Metrics:
-    """What one node counts: histograms and counters, by name and label values.
+    """The histograms and counters of one node, by name and label values.
 
-    ``resources`` returns what the machine under the node says of itself when it is asked.
+    ``resources`` is a function that returns the current resource statistics of the node's host.
     """
 
     def __init__(self, resources: Callable[[], dict[str, int]] = dict) -> None:
@@ -55,7 +55,7 @@ class Metrics:
         self.collected_keys_total = 0
 
     def requests(self, op: str, mode: str, outcome: str) -> Histogram:
-        """Return the histogram ``request_seconds{op,mode,outcome}``, made at its first use."""
+        """Return the histogram ``request_seconds{op,mode,outcome}``, creating it on first use."""
         key = (op, mode, outcome)
         found = self.request_seconds.get(key)
         if found is None:
@@ -63,19 +63,19 @@ class Metrics:
         return found
 
     def answered(self) -> dict[str, int]:
-        """Return how many operations were answered, and of them within each of the histograms' bounds."""
+        """Return the number of answered operations, in total and cumulatively for each latency bucket."""
         counts = [sum(each) for each in zip(*(one.counts for one in self.request_seconds.values()), strict=True)]
         within = accumulate(counts or [0] * (len(SECONDS_BUCKETS) + 1))
         names = [f"answered_within_{round(bound * 1e6)}us" for bound in SECONDS_BUCKETS]
         return dict(zip([*names, "answered_total"], within, strict=True))
 
     def quorums(self, op: str, mode: str) -> Histogram:
-        """Return the histogram ``quorum_seconds{op,mode}``, made at its first use."""
+        """Return the histogram ``quorum_seconds{op,mode}``, creating it on first use."""
         found = self.quorum_seconds.get((op, mode))
         if found is None:
             found = self.quorum_seconds[(op, mode)] = Histogram()
         return found
 
     def quorum_failed(self, reason: str, count: int) -> None:
-        """Count operations that missed their demand, by reason."""
+        """Count operations that failed to reach a strict quorum, by reason."""
         self.quorum_failures[reason] = self.quorum_failures.get(reason, 0) + count

@@ -1,7 +1,7 @@
-"""A whole node, pure: ticks in, effects out.
+"""The node as a pure state machine that turns ticks into effects.
 
-The node routes a tick's columns, scans and frames to the mode that each belongs to, keeps the links' state, and
-answers what is about the node itself. It reads no clock and owns no socket.
+The node routes each tick's operations, scans and frames to their modes, tracks the state of the peer links, and answers
+requests about the node itself. It reads no clock and owns no socket.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from kvbus.ports.mode import Limits, Mode
 
 PROTOCOL_VERSION = 1
 STOP_JOB = "stop"
-"""The job of the first tick after ``Node.stopping`` was set: what modes have to hand over is pending from then on."""
+"""The job in the first tick after ``Node.stopping`` is set. From then on, modes count their handoffs as pending."""
 REPAIR_NOW = "repair now"
-"""The job that ``admin.repair`` gives to the modes."""
+"""The job that ``admin.repair`` passes to the modes."""
 _ALONE_SECONDS = 2.0
-"""How long after its start a node waits for links to all others before it answers clients without them."""
+"""How long a starting node waits for links to all other members before it serves clients without them."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Identity:
-    """Who this node is: its short id, its name, its cluster's name and the software's version.
+    """This node's short id, name, cluster name and software version.
 
-    ``node_ids`` has the ids of the data directories, by name, of this node and the members that it has met.
+    ``node_ids`` returns the data directory ids of this node and of the members that it has connected to, by name.
     """
 
     me: NodeIndex
@@ -57,12 +57,16 @@ class Identity:
 
 
 class Node:
-    """One member of the cluster as a machine.
+    """The state machine of one cluster member.
 
-    ``modes`` maps a mode's name to its machine, ``frame_modes`` a peer frame's kind to the name of its mode,
-    ``operations`` a mode's name to the requests it serves. ``held`` has what its intake holds back. ``tells_digests``
-    lets clients have all copies read. ``open_keyspace`` has its mode serve one more, or one with other settings, and
-    returns the jobs of a mode that is new.
+    Args:
+        modes: The state machine of each mode, by name.
+        frame_modes: The name of the mode that handles each kind of peer frame.
+        operations: The requests that each mode serves, by the mode's name.
+        held: The operations that wait for an earlier operation on the same key.
+        open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
+            jobs if the mode was not running yet.
+        tells_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
     """
 
     def __init__(
@@ -98,7 +102,7 @@ class Node:
         self.limits = limits
         self.metrics = metrics
         self.stopping = self._is_closed = False
-        # Until the first links are up: alone, this node would say that keys are absent which others have.
+        # True until the first links are up. Without peers, the node could report keys as absent that others have.
         self.starting = True
         self._alone_at = inf
         self._held_requests: list[RequestColumns] = []
@@ -117,7 +121,7 @@ class Node:
         self._only = next(iter(modes.values())) if len(modes) == 1 else None
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Take one tick; put everything to be done into ``out``."""
+        """Process one tick and add the resulting effects to ``out``."""
         for peer, is_up in tick.links:
             self.links.set(peer, is_up)
             if is_up:
@@ -150,7 +154,7 @@ class Node:
             if tick.is_renewed:
                 self._open_keyspaces(out)
             for member in range(count, len(self.topology.members)):
-                # A new one has the time that others have to be heard of.
+                # A new member gets the full number of rounds before it is suspected.
                 self.gossip.met(NodeIndex(member))
         tick.fell_silent = self.links.look_ahead(tick.now)
         if tick.jobs or tick.gossip:
@@ -173,7 +177,7 @@ class Node:
         return self._readiness.has_current_topology() and not self._mode_lacks_data()
 
     def _open_keyspaces(self, out: Effects) -> None:
-        """Serve what has been added or changed since the cluster was made."""
+        """Open the keyspaces that were added or reconfigured after the cluster was created."""
         for keyspace in self.topology.state.keyspaces:
             if self.keyspaces.get(keyspace.name) != keyspace and self._open is not None:
                 out.new_jobs |= self._open(keyspace)
@@ -196,7 +200,7 @@ class Node:
             self.modes[name].step(part, out)
 
     def _begin_held(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
-        """Have what waited for the answers of this step done; its answers may let others begin."""
+        """Start the operations that waited for this step's replies, repeating while new replies release more."""
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
@@ -207,7 +211,7 @@ class Node:
 
     def _gossip_about_members(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)
-        # Whom no peer accepts is not the member that its heartbeats would speak for.
+        # A process that no peer accepts must not send heartbeats in the member's name.
         if GOSSIP_JOB in tick.jobs and not self.links.rejected_reason:
             out.published += self.gossip.spread(self.topology, self.links.reachable())
 
@@ -270,7 +274,7 @@ class Node:
         return found
 
     def _split(self, tick: Tick) -> dict[str, Tick]:
-        """Give each mode the part of the tick that is its own; links, silence and persistence go to all."""
+        """Split the tick by mode. Every mode receives the link, silence and persistence events."""
         parts: dict[str, Tick] = {}
         for name in self.modes:
             part = parts[name] = Tick(tick.now, tick.wall_ms)
@@ -291,7 +295,7 @@ class Node:
         return parts
 
     def _hold(self, tick: Tick, out: Effects) -> None:
-        """Keep what clients ask until this node has links to all others, or has waited long enough for them."""
+        """Queue client requests until this node is connected to all other members or the start-up wait times out."""
         self._alone_at = min(self._alone_at, tick.now + _ALONE_SECONDS)
         self.starting = (
             tick.now < self._alone_at
@@ -355,7 +359,7 @@ class Node:
             )
             if shared := self._raft_groups():
                 found["raft_groups"] = shared
-            # A mode that does not inherit from the port may have no such method.
+            # A mode that does not inherit from the ``Mode`` protocol may lack this method.
             leaders = [mode.leaders() for mode in self.modes.values() if hasattr(mode, "leaders")]
             if any(leaders):
                 led = {partition: leader for each in leaders for partition, leader in each.items()}
@@ -373,13 +377,13 @@ class Node:
         return {}
 
     def _raft_groups(self) -> dict[str, int]:
-        """Return the number of Raft groups by keyspace, where partitions share them."""
+        """Return the number of Raft groups of each CP keyspace, if several partitions share a group."""
         groups = self.topology.raft_groups
         is_shared = groups < self.topology.partitions
         return {name: groups for name, keyspace in self.keyspaces.items() if keyspace.mode == "cp" and is_shared}
 
     def _to_repair(self, partition: object, tick: Tick) -> int:
-        """Order a comparison of one partition, or of all if it is None; return the nodes (bits) that it is with."""
+        """Schedule anti-entropy for one partition, or for all if it is None, and return a bit mask of its nodes."""
         if partition is None:
             tick.jobs.append(REPAIR_NOW)
             return self.topology.living
@@ -390,7 +394,7 @@ class Node:
         return mask_of(owners) if self.identity.me in owners else 0
 
     def _begin(self, op: str) -> dict[str, int]:
-        """Begin what the order says; return the engine's stats as they were before it."""
+        """Start a flush or a compaction, and return the engine's statistics from before it started."""
         before = self._engine_stats()
         if op == "admin.flush":
             self.engine.flush()
@@ -451,7 +455,7 @@ def _refuse_columns(columns: RequestColumns, error: ClientError, out: Effects) -
         if not call.refuse(slot, error):
             continue
         if call.is_divided:
-            # Another part of it may have been done.
+            # Another part of the call may already have been executed.
             out.reply(call)
         else:
             out.fail(call, error)

@@ -1,8 +1,8 @@
-"""Periods that begin at the same moments for whoever keeps to them: an idle node wakes up once for all of them."""
+"""Aligned timers. Timers with the same period fire together, so an idle node wakes up once for all of them."""
 
 from __future__ import annotations
 
 
 def next_period(now: float, seconds: float) -> float:
-    """Return when the next period of ``seconds`` begins: at a whole multiple, between half and one and a half away."""
+    """Return the multiple of ``seconds`` that is between 0.5 and 1.5 periods after ``now``."""
     return (round(now / seconds) + 1) * seconds

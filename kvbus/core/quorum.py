@@ -1,9 +1,12 @@
-"""Quorum arithmetic as a value: who must answer, who has, and whether that can still be reached.
+"""Quorum arithmetic: which replicas must respond, and whether enough of them have responded or still can.
 
-Nodes are bits of a mask. A requirement is a list of clauses ``(mask, count)``: at least ``count`` answers from
-nodes of ``mask``. ``w = 2`` is one clause over all replicas; ``each_quorum`` is one for each data centre.
-What a request asks for is a *demand*: refused where it cannot be met. The keyspace's own numbers are *targets*: a side
-that misses them still answers, and says so.
+Sets of nodes are bit masks. A requirement is a list of clauses ``(mask, count)``, each of which needs responses from at
+least ``count`` nodes in ``mask``. ``w = 2`` is one clause over all replicas, and ``each_quorum`` has one clause per
+data centre.
+
+A quorum that the request specifies is *strict* (``demanded``), so the request is rejected if the quorum cannot be met.
+By default, the keyspace's own quorums are *best-effort* (``target``), so a node that cannot meet them still replies and
+marks the reply as degraded.
 Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Demands and targets".
 """
 
@@ -22,7 +25,7 @@ LEVELS = ("one", "quorum", "all", "local_one", "local_quorum", "each_quorum")
 
 
 def mask_of(nodes: Sequence[NodeIndex]) -> int:
-    """Return the nodes as bits."""
+    """Return the nodes as a bit mask."""
     mask = 0
     for node in nodes:
         mask |= 1 << node
@@ -30,10 +33,14 @@ def mask_of(nodes: Sequence[NodeIndex]) -> int:
 
 
 class ReplicaSet(NamedTuple):
-    """The replicas of some partitions, in no order: ``nodes``, ``mask`` as bits, ``dc_masks`` a data centre.
+    """The unordered set of replicas that some partitions share.
 
-    ``fallbacks`` (bits) are those of them that own nothing there and stand in for owners that cannot be reached.
-    ``epoch`` is that of the topology which says so: whoever is asked as one of them is to be told that one.
+    Attributes:
+        nodes: The short ids of the replicas.
+        mask: The same nodes as a bit mask.
+        dc_masks: A bit mask of the replicas in each data centre.
+        fallbacks: A bit mask of the fallback nodes, which are not owners and substitute for unreachable owners.
+        epoch: The epoch of the topology that defines this set. Requests to these replicas must carry it.
     """
 
     nodes: tuple[NodeIndex, ...]
@@ -55,18 +62,18 @@ class ReplicaSet(NamedTuple):
 
     @property
     def owners(self) -> int:
-        """The replicas that count towards R and W, as bits."""
+        """A bit mask of the replicas that count towards R and W."""
         return self.mask & ~self.fallbacks
 
 
 class Requirement(NamedTuple):
-    """How many answers an operation waits for. ``demanded`` ones must be met; targets may be missed, honestly."""
+    """The responses that an operation waits for. The quorum is strict if ``demanded``, and best-effort otherwise."""
 
     clauses: tuple[Clause, ...]
     demanded: bool
 
     def met_by(self, answered: int) -> bool:
-        """Say whether the nodes ``answered`` (bits) satisfy every clause."""
+        """Return whether the nodes in the bit mask ``answered`` satisfy every clause."""
         for mask, count in self.clauses:
             if (answered & mask).bit_count() < count:
                 return False
@@ -74,11 +81,11 @@ class Requirement(NamedTuple):
 
     @property
     def needed(self) -> int:
-        """The number of answers that all clauses, which share no node, need together."""
+        """The total number of responses that the clauses need. The clauses have no node in common."""
         return sum(count for _, count in self.clauses)
 
     def refusal(self, alive: int) -> ClientError | None:
-        """Return ``no_quorum`` when this is a demand that the nodes ``alive`` (bits) cannot meet."""
+        """Return a ``NoQuorum`` error if the bit mask ``alive`` is empty or cannot meet a strict quorum, else None."""
         if not alive:
             required = self.needed if self.demanded else 1
             return NoQuorum(
@@ -100,10 +107,10 @@ class Requirement(NamedTuple):
 
 
 def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clause, ...]:
-    """Return the clauses of a consistency level's name for this replica set.
+    """Return the clauses of the consistency level ``level`` for this replica set.
 
     Raises:
-        BadRequest: there is no such level.
+        BadRequest: The level is unknown.
     """
     local = replicas.dc_masks.get(local_dc, 0)
     if level == "one":
@@ -122,9 +129,9 @@ def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clau
 
 
 def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tuple[Clause, ...]:
-    """Return the clauses of a keyspace's own R or W: a number, as far as there are replicas, or a level's name.
+    """Return the clauses of a keyspace's R or W, which is a level or a number that is capped at the replica count.
 
-    Where a key has no replica in the coordinator's data centre, a level that asks for some there asks for any.
+    If the key has no replica in the coordinator's data centre, a ``local_`` level applies to all replicas instead.
     """
     if isinstance(target, int):
         return ((replicas.mask, min(target, len(replicas.nodes))),)
@@ -133,12 +140,12 @@ def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tu
 
 
 def needed_for(target: int | str, replicas: ReplicaSet, local_dc: str) -> int:
-    """Return how many answers a keyspace's own R or W asks for."""
+    """Return the number of responses that a keyspace's R or W requires."""
     return sum(count for _, count in target_clauses(target, replicas, local_dc))
 
 
 def majority(mask: int) -> int:
-    """Return the smallest number of the nodes in ``mask`` that any two majorities share a node at."""
+    """Return the size of a majority of the nodes in ``mask``."""
     return mask.bit_count() // 2 + 1
 
 
@@ -152,14 +159,22 @@ def requirement(
     replicas: ReplicaSet,
     local_dc: str,
 ) -> Requirement:
-    """Resolve what a request asks and what its keyspace targets into one requirement.
+    """Resolve the request's options and the keyspace's default into one requirement.
 
-    ``asked`` is the request's ``r`` or ``w``, ``primaries`` its ``pr`` or ``pw``, ``level`` its ``cl``; each of them is
-    a demand. Without any, ``default`` is a target, or a demand where the keyspace says so. While no fallback takes
-    part, every replica that answers is a primary.
+    A quorum that the request specifies is always strict. As long as no fallback node takes part, every replica that
+    responds is a primary.
+
+    Args:
+        asked: The request's ``r`` or ``w``.
+        primaries: The request's ``pr`` or ``pw``.
+        level: The request's ``cl``.
+        default: The keyspace's R or W, which applies if the request specifies no quorum.
+        defaults_demanded: Whether ``default`` is a strict quorum and not a best-effort one.
+        replicas: The key's replicas.
+        local_dc: The coordinator's data centre.
 
     Raises:
-        BadRequest: ``level`` is no level, or stands beside numbers.
+        BadRequest: ``level`` is unknown or is combined with a numeric quorum.
     """
     if level is not None:
         if asked is not None or primaries is not None:

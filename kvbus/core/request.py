@@ -1,8 +1,8 @@
-"""What clients ask, in columns, and the calls that collect the answers.
+"""Client requests in columnar form, and the calls that collect their results.
 
-A *call* is one client frame: a single operation or a batch. Operations of one tick that share keyspace, kind and
-options travel together as :class:`RequestColumns`, whatever calls they came from; ``calls[i]`` and ``slots[i]`` say
-where the answer of operation ``i`` goes.
+A *call* is one client frame, which holds a single operation or a batch. The operations of one tick that share a
+keyspace, kind and options are grouped into :class:`RequestColumns`, even if they belong to different calls.
+``calls[i]`` and ``slots[i]`` identify where the result of operation ``i`` is stored.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from kvbus.errors import ClientError
 DEFAULT_DEADLINE_MS = 5000
 MAX_DEADLINE_MS = 600_000
 DEADLINE_SHARE = 0.9
-"""An operation is given up at this part of its client's deadline, so that the answer still reaches it in time."""
+"""The node times out an operation at this fraction of the client's deadline, so that the reply arrives in time."""
 _BEHIND_PARTITIONS = 1 << 16
 
 
 class Options(NamedTuple):
-    """What a request may ask for beside keys and values; None means the keyspace's default."""
+    """The options of a request. None selects the keyspace's default."""
 
     r: int | None = None
     w: int | None = None
@@ -43,7 +43,10 @@ DEFAULT_OPTIONS = Options()
 
 
 class Receipt(NamedTuple):
-    """What one reply is worth. Source: PROTOCOL.md, "Receipts". The last two are for modes with a log only."""
+    """The guarantees behind one reply. Source: PROTOCOL.md, "Receipts".
+
+    Only modes with a replicated log set ``term`` and ``log_index``.
+    """
 
     mode: str
     node: str
@@ -57,15 +60,17 @@ class Receipt(NamedTuple):
     log_index: int | None = None
 
     def as_map(self) -> dict[str, object]:
-        """Return the protocol's map."""
+        """Return the receipt as the map that the client protocol defines."""
         return {name: value for name, value in self._asdict().items() if value is not None}
 
 
 class ClientOrigin(NamedTuple):
-    """Where a client's reply goes, and whether the client sends REQ's empty delimiter.
+    """The client connection that a call came from.
 
-    ``routing_id`` is the transport's name for the connection. Unlike a ZeroMQ routing id, it is never reused.
-    ``grant`` is what the client may do; None where everybody may do all.
+    Attributes:
+        routing_id: The transport's id for the connection. Unlike a ZeroMQ routing id, it is never reused.
+        delimited: Whether the client sends the empty delimiter frame of a REQ socket.
+        grant: The client's permissions, or None if all clients may perform all operations.
     """
 
     routing_id: bytes
@@ -74,23 +79,27 @@ class ClientOrigin(NamedTuple):
 
 
 class PeerOrigin(NamedTuple):
-    """The peer that forwarded a call, and its name for the call."""
+    """The peer that forwarded a call, and the batch id that the peer gave it."""
 
     peer: int
     batch: int
 
 
 _NOTHING: list[bytes] = []
-"""What a read without an outcome holds; slots are replaced, never grown."""
+"""The placeholder for a read without a result. It can be shared because slots are replaced and never appended to."""
 
 
 class Call:
-    """One frame of requests and its answers so far.
+    """One request frame and the results of its operations so far.
 
-    ``tokens`` holds each operation's version token (AP: context bytes; CP: revision), one slot an operation;
-    so does ``values`` in reads. ``remaining`` counts the operations without an answer. ``order`` is what its client has
-    under way, until the call is answered: operations on ``keys`` are in it. ``is_divided``: some had to wait,
-    so that they come to the mode in any order, and between those of other calls.
+    Attributes:
+        tokens: The version token of each operation, which is an encoded context (AP) or a revision (CP).
+        values: The values that each operation has read. Only reads use it.
+        remaining: The number of operations that have no result yet.
+        order: The client's per-key ordering state, until the call is answered.
+        keys: The keys on which this call has operations in flight in ``order``.
+        is_divided: Whether some operations had to wait. They can then reach the mode in any order, interleaved with the
+            operations of other calls.
     """
 
     __slots__ = (
@@ -146,7 +155,7 @@ class Call:
         self.is_divided = False
 
     def settle(self, slot: int, token: bytes | int | None, values: list[bytes] | None = None) -> bool:
-        """Store one operation's token and, for a read, its values; say whether the call is complete."""
+        """Store one operation's token and, for a read, its values. Return whether the call is complete."""
         self.tokens[slot] = token
         if values is not None:
             self.values[slot] = values
@@ -154,17 +163,17 @@ class Call:
         return not self.remaining
 
     def refuse(self, slot: int, error: ClientError) -> bool:
-        """Store one operation's error; say whether the call is complete."""
+        """Store one operation's error, and return whether the call is complete."""
         self.errors.append((slot, error.as_answer()))
         self.remaining -= 1
         return not self.remaining
 
     def fail(self, error: ClientError) -> None:
-        """Let the error be the answer to all of it."""
+        """Fail the whole call with ``error``."""
         self.error = error.as_answer()
 
     def note_lives(self, slot: int, lives: list[int | None]) -> None:
-        """Keep how many ms the values of one read live on, None where they do not expire."""
+        """Store the remaining TTL in milliseconds of each value of one read, or None for a value without a TTL."""
         if not self.packed:
             self.fields = {"ttls_ms": lives}
             return
@@ -178,7 +187,7 @@ class Call:
             self.receipt = receipt
 
     def note_degraded(self, acks: int) -> None:
-        """Record that part of this call met fewer than its targets; ``acks`` is the smallest count seen."""
+        """Record that part of this call missed its best-effort quorum, and keep the lowest number of ``acks``."""
         self.acks = min(self.acks, acks) if self.degraded else acks
         self.degraded = True
 
@@ -186,8 +195,8 @@ class Call:
 class RequestColumns:
     """Operations of one kind (``get``, ``put``, ``delete``, ``cas``) on one keyspace with the same options.
 
-    They take effect in this order where a key stands in them several times.
-    ``contexts`` holds the version token that each write names, if any: of a ``cas`` the revision, as 8 bytes.
+    If a key appears more than once, its operations take effect in this order. ``contexts`` holds the version token of
+    each write that has one. For a ``cas``, the token is the revision as 8 bytes.
     """
 
     __slots__ = ("calls", "contexts", "keys", "keyspace", "kind", "options", "slots", "values")
@@ -211,7 +220,7 @@ class RequestColumns:
         self.contexts += others.contexts
 
     def select(self, chosen: Sequence[int]) -> RequestColumns:
-        """Return the operations at the indices ``chosen`` as columns of their own."""
+        """Return the operations at the indices ``chosen`` as new columns."""
         part = RequestColumns(self.kind, self.keyspace, self.options)
         calls, slots, keys, values, contexts = self.calls, self.slots, self.keys, self.values, self.contexts
         for i in chosen:
@@ -227,9 +236,10 @@ class RequestColumns:
 
 @dataclass(frozen=True, slots=True)
 class ScanRequest:
-    """A ``scan`` of one keyspace: keys with ``prefix`` after ``cursor``, at most ``limit`` of them.
+    """A ``scan`` of one keyspace for at most ``limit`` keys that start with ``prefix`` and follow ``cursor``.
 
-    ``partitions``, in ascending order, are those to look into, None all. The reply has the fields in ``beside``, too.
+    ``partitions`` lists the partitions to scan in ascending order, and None means all. The fields in ``beside`` are
+    added to the reply.
     """
 
     call: Call
@@ -244,7 +254,9 @@ class ScanRequest:
     beside: Mapping[str, object] = field(default_factory=dict[str, object])
 
     def next_partition(self, first: int) -> int:
-        """Return the first partition to look into from ``first`` on, or a number that is higher than any."""
+        """Return the next partition to scan, starting at ``first``, or a number above all partitions if none
+        is left.
+        """
         if self.partitions is None:
             return first
         place = bisect_left(self.partitions, first)
@@ -253,7 +265,7 @@ class ScanRequest:
 
 @dataclass(slots=True)
 class NodeRequest:
-    """An operation about the node itself: ``hello``, ``ping``, ``topology``, ``stats``, or a fault on purpose."""
+    """A request that the node handles itself, such as ``hello``, ``ping``, ``topology``, ``stats`` or a fault."""
 
     call: Call
     fields: dict[str, object] = field(default_factory=dict[str, object])

@@ -1,4 +1,4 @@
-"""The name under which plug-ins may know :mod:`kvbus.core.placement.ring`."""
+"""An alias of :mod:`kvbus.core.placement.ring` that keeps the imports of plug-ins working."""
 
 from kvbus.core.placement.ring import (
     HASH_BITS,

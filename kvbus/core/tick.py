@@ -1,4 +1,4 @@
-"""One loop turn of a node: everything that arrived, and everything to be done about it."""
+"""The input (``Tick``) and the output (``Effects``) of one iteration of a node's event loop."""
 
 from __future__ import annotations
 
@@ -10,20 +10,28 @@ from kvbus.errors import ClientError
 
 
 class Tick:
-    """What arrived since the last step.
+    """The input that has arrived since the previous step.
 
-    ``now`` is a monotonic time in seconds, ``wall_ms`` the wall clock in ms since 1970. ``links`` holds
-    ``(peer, is_up)`` in order, ``fences`` why peers say that this process is not their member; ``frames`` holds each
-    peer's frames in the order they were sent. ``persisted`` is the engine's durable log number, or None when no commit
-    ended; ``append_failed`` says that a commit failed and that nothing after ``persisted`` will become durable.
-    ``jobs`` names the periodic jobs that are due, ``repairs`` partitions whose copies are to be compared now, and
-    ``gossip`` holds what was published to this node. ``is_filling`` says that a peer knows this node with another data
-    directory: the present one lacks what that had; ``has_left``, that this node is no member any more.
-    ``peer_epochs`` holds ``(peer, topology epoch)`` for each peer that has just accepted this node's hello, and
-    ``reached_by`` holds the peers whose hello this node has just accepted.
-    ``fell_silent``, which the node finds out, says that a peer may have done so since the last tick; ``is_stopping``,
-    that the node stops as soon as nothing is pending; ``is_renewed``, that it has learnt a newer topology in this tick.
-    ``disconnected`` names client connections that have closed; a name recurs if more of its ``node_requests`` follow.
+    Attributes:
+        now: The monotonic time in seconds.
+        wall_ms: The wall-clock time in milliseconds since the Unix epoch.
+        links: The link events as ``(peer, is_up)``, in order.
+        peer_epochs: ``(peer, topology epoch)`` for each peer that has just accepted this node's hello.
+        reached_by: The peers whose hello this node has just accepted.
+        fences: The reasons that peers gave for rejecting this process as a member.
+        frames: The frames from peers. Each peer's frames are in the order they were sent.
+        jobs: The names of the periodic jobs that are due.
+        gossip: The gossip frames that were published to this node.
+        repairs: The partitions whose replicas should be compared now.
+        disconnected: The client connections that have closed. A connection is listed again if more of its
+            ``node_requests`` arrive later.
+        persisted: The engine's durable LSN, or None if no commit has finished.
+        append_failed: A commit failed, and no batch after ``persisted`` will become durable.
+        fell_silent: A peer may have become silent since the previous tick. The node sets this field.
+        is_filling: A peer knows this node with a different data directory, so the current one must be rebuilt.
+        is_stopping: The node will stop as soon as no work is pending.
+        is_renewed: The node has adopted a newer topology in this tick.
+        has_left: This node is no longer a member.
     """
 
     __slots__ = (
@@ -87,14 +95,17 @@ class Tick:
 
 
 class Effects:
-    """What the world is asked to do, collected in one step and performed after it.
+    """The actions that one step requests. The runtime or the simulator performs them after the step.
 
-    ``peer_frames`` maps a peer to the frames of its one multipart message. ``fault_requests`` ask the world to break or
-    fix links on purpose, and to answer. ``published`` is gossip: receivers' names and a frame for each. ``commit``
-    asks for a group commit, whose end is told by ``Tick.persisted``. ``wake_at`` is the earliest time at which a step
-    is wanted without any arrival. The node sets ``filled`` when all its modes have rebuilt the data directory;
-    ``is_renewed`` says that there are other members than before to talk to, and ``new_jobs`` are to be begun from here
-    on: by name, the seconds between two runs.
+    Attributes:
+        fault_requests: The requests to inject or heal link faults. The caller of the step also answers them.
+        peer_frames: The frames for each peer, which are sent as one multipart message.
+        published: The gossip to publish, as pairs of a receiver's name and a frame.
+        commit: Requests a group commit. ``Tick.persisted`` reports its completion.
+        filled: All modes have finished rebuilding the data directory.
+        is_renewed: The topology has changed, so the set of peers may be different.
+        new_jobs: The periodic jobs to start, as a mapping from name to interval in seconds.
+        wake_at: The time at which the node needs a step even if no input arrives.
     """
 
     __slots__ = (
@@ -121,19 +132,19 @@ class Effects:
             frames.append(frame)
 
     def reply(self, call: Call) -> None:
-        """Answer ``call``; all its operations have an outcome."""
+        """Queue the reply to ``call``. All its operations must have a result."""
         self.replies.append(call)
 
     def fail(self, call: Call, error: ClientError) -> None:
-        """Answer all of ``call`` with ``error``."""
+        """Queue a reply that fails the whole of ``call`` with ``error``."""
         call.fail(error)
         self.replies.append(call)
 
     def trace(self, event: str, **fields: object) -> None:
-        """Tell the log what happened; never keys or values."""
+        """Log an event. The fields must never contain keys or values."""
         self.traces.append((event, fields))
 
     def wake(self, at: float) -> None:
-        """Ask for a step at ``at`` (monotonic seconds) at the latest."""
+        """Request a step no later than ``at``, in monotonic seconds."""
         if self.wake_at is None or at < self.wake_at:
             self.wake_at = at

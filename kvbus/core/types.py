@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NewType
 
 NodeIndex = NewType("NodeIndex", int)
-"""A server's short id: given once by the topology, never given again. At epoch 1 the index by sorted name."""
+"""A node's short id. The topology assigns it once and never reuses it. In epoch 1, it is the index by sorted name."""
 
 Partition = NewType("Partition", int)
 """A partition's number, 0 … Q-1, in ring order."""
@@ -14,7 +14,7 @@ Epoch = NewType("Epoch", int)
 """The topology document's version, from 1."""
 
 Lsn = NewType("Lsn", int)
-"""Log sequence number: one for each batch that an engine's log took, from 1; 0 means none."""
+"""A log sequence number. The engine's commit log numbers its batches from 1, and 0 means no batch."""
 
 BatchId = NewType("BatchId", int)
-"""Names one batch in flight at its coordinator; never used twice by a node, restarts included."""
+"""The id of a batch in flight at its coordinator. A node never reuses an id, even after a restart."""

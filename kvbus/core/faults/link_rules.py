@@ -1,16 +1,17 @@
-"""What is done to the frames of one direction of a link when somebody breaks it on purpose.
+"""Fault injection rules for the frames in one direction of a peer link.
 
-=============  ============================================================================================
-rule           a frame
-=============  ============================================================================================
-partition      is lost
-drop           is lost by ``chance``; with chance 1 that is a cut, as a partition is
-delay          arrives ``ms`` later, and by chance up to ``jitter_ms`` more; never before an earlier one
-duplicate      arrives twice, by ``chance``
-clog           is held until the heal
-=============  ============================================================================================
+=========  ==============================================================================================
+rule       effect on a frame
+=========  ==============================================================================================
+partition  It is dropped.
+drop       It is dropped with probability ``chance``. A probability of 1 is a network partition.
+delay      It is delayed by ``ms`` plus a random time of up to ``jitter_ms``. Frames are never reordered.
+duplicate  It is delivered twice with probability ``chance``.
+clog       It is held until the link is healed.
+=========  ==============================================================================================
 
-What is held is bounded; a frame that finds no room is lost. Time is in monotonic seconds and handed in.
+The buffer for held frames is bounded, and a frame that does not fit is dropped. The caller supplies the time in
+monotonic seconds.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvbus.errors import ConfigError
 
 PARTITION = "partition"
 KINDS = ("drop", "delay", "duplicate", "clog")
-"""What a single rule may do; a partition is set by an operation of its own."""
+"""The kinds of rule that ``admin.fault`` can set. A network partition has its own operation."""
 OPERATIONS = ("admin.partition", "admin.fault", "admin.faults", "admin.heal")
 MAX_MS = 60_000
 HELD_BYTES = 16 << 20
@@ -33,10 +34,10 @@ _FRAME_OVERHEAD_BYTES = 64
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Rule:
-    """One fault. ``sides`` is the cut or direction as it was written, for people to read.
+    """One injected fault. ``sides`` is the network partition or direction as the user wrote it, for display.
 
     Raises:
-        ConfigError: a number is out of its range, or does not belong to the kind.
+        ConfigError: The kind is unknown, or a parameter is out of range or does not apply to the kind.
     """
 
     kind: str
@@ -61,9 +62,9 @@ class Rule:
 
 
 class FaultyWay:
-    """One direction of a link under rules, at most one of each kind.
+    """One direction of a link with its active rules, at most one of each kind.
 
-    ``lost`` counts frames. Frames that are held stay in order: one that is due waits behind an earlier one that is not.
+    ``lost`` counts the dropped frames. Held frames stay in order, so a frame that is due waits for all earlier frames.
     """
 
     __slots__ = ("_held", "_random", "_room_bytes", "held_bytes", "is_cut", "lost", "rules")
@@ -78,7 +79,7 @@ class FaultyWay:
         self._room_bytes = room_bytes
 
     def add(self, rule: Rule) -> None:
-        """Put ``rule`` in force, in place of an earlier one of its kind; a cut loses what is under way."""
+        """Activate ``rule``, replacing any rule of its kind. A network partition drops the frames in flight."""
         self.rules[rule.kind] = rule
         drop = self.rules.get("drop")
         self.is_cut = PARTITION in self.rules or (drop is not None and drop.chance >= 1.0)
@@ -86,19 +87,19 @@ class FaultyWay:
             self.forget()
 
     def heal(self) -> None:
-        """End every rule; what is held arrives at once."""
+        """Remove all rules and make the held frames due immediately."""
         self.rules = {}
         self.is_cut = False
         self._held = deque((-inf, frame) for _, frame in self._held)
 
     def forget(self) -> None:
-        """Lose what is held, as when the connection that it was under way on is gone."""
+        """Drop the held frames, as happens when their connection closes."""
         self.lost += len(self._held)
         self.held_bytes = 0
         self._held.clear()
 
     def take(self, frame: bytes, now: float) -> list[bytes]:
-        """Send ``frame`` on its way; return what arrives at once: nothing, the frame, or the frame twice."""
+        """Apply the rules to ``frame``, and return the zero, one or two copies that are delivered immediately."""
         drop, duplicate = self.rules.get("drop"), self.rules.get("duplicate")
         if self.is_cut or (drop is not None and self._random.random() < drop.chance):
             self.lost += 1
@@ -112,7 +113,7 @@ class FaultyWay:
         return []
 
     def arrivals(self, now: float) -> list[bytes]:
-        """Return the held frames that are due, in order."""
+        """Remove and return the held frames that are due, in order."""
         held, found = self._held, list[bytes]()
         while held and held[0][0] <= now:
             frame = held.popleft()[1]
@@ -122,12 +123,12 @@ class FaultyWay:
 
     @property
     def due_at(self) -> float | None:
-        """The time at which the next held frame arrives; None while none is to."""
+        """The time at which the next held frame is due, or None if no delivery is scheduled."""
         return self._held[0][0] if self._held and self._held[0][0] < inf else None
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is neither a rule nor a frame left."""
+        """Whether there are no active rules and no held frames."""
         return not self.rules and not self._held
 
     def _due(self, now: float) -> float:

@@ -1,15 +1,15 @@
-"""Which nodes a fault parts from which, as a person writes it down.
+"""The parser for descriptions of network partitions.
 
-=====================  ==========================================================================================
-text                   means
-=====================  ==========================================================================================
-``"n1 | n2,n3"``       two sides; nothing passes between nodes that share none
-``"n1"``               one node against all others
-``"n1,n2 | n2,n3"``    a bridge: n2 stands on both sides and talks to everybody
-``"n1 -> n2,n3"``      one way: what n1 sends to n2 and n3 is lost, their answers pass
-=====================  ==========================================================================================
+===================  ======================================================================================
+text                 meaning
+===================  ======================================================================================
+``"n1 | n2,n3"``     Two sides. Nodes can communicate only if they share a side.
+``"n1"``             One node is isolated from all others.
+``"n1,n2 | n2,n3"``  A bridge. n2 is on both sides and can communicate with every node.
+``"n1 -> n2,n3"``    One-way. Frames from n1 to n2 and n3 are dropped, and the opposite direction works.
+===================  ======================================================================================
 
-A node that no side names stands on every side.
+A node that is not listed on any side belongs to every side.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from collections.abc import Sequence
 from kvbus.errors import ConfigError
 
 Way = tuple[str, str]
-"""A direction: (sender, receiver), by name."""
+"""One direction of a link, as the names of the sender and the receiver."""
 
 _HOW = 'write sides as "n1 | n2,n3", or one way as "n1 -> n2,n3"'
 
 
 def parted_ways(text: str, names: Sequence[str]) -> list[Way]:
-    """Return the directions that ``text`` cuts among the nodes ``names``, in the order of ``names``.
+    """Return the directions that ``text`` blocks among the nodes ``names``.
 
     Raises:
-        ConfigError: the text has another form, names an unknown node, or parts nobody.
+        ConfigError: The text is malformed, names an unknown node, or separates no nodes.
     """
     if "->" in text:
         return directed_ways(text, names)
@@ -51,10 +51,10 @@ def parted_ways(text: str, names: Sequence[str]) -> list[Way]:
 
 
 def directed_ways(text: str, names: Sequence[str]) -> list[Way]:
-    """Return the directions that ``"n1 -> n2,n3"`` names; ``*`` on either side means all nodes.
+    """Return the directions in a text such as ``"n1 -> n2,n3"``. A ``*`` on either side means all nodes.
 
     Raises:
-        ConfigError: the text has another form, names an unknown node, or no direction at all.
+        ConfigError: The text is malformed, names an unknown node, or selects no direction.
     """
     parts = text.split("->")
     if len(parts) != 2:

@@ -1,1 +1,1 @@
-"""What a node knows about its peers: gossip, failure detection, readiness and supported features."""
+"""A node's view of its peers: gossip, failure detection, readiness and supported features."""

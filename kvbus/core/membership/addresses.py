@@ -1,4 +1,4 @@
-"""Node addresses as ZeroMQ writes them."""
+"""Helpers for node addresses in ZeroMQ's endpoint syntax."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 
 def is_wildcard(address: str) -> bool:
-    """Say whether ``tcp://host:port`` stands for all addresses of a machine: one can listen there, and no more."""
+    """Return whether ``tcp://host:port`` means all interfaces. Such an address can be bound but not connected to."""
     host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
     try:
         return ip_address(host).is_unspecified

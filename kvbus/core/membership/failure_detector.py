@@ -1,16 +1,16 @@
-"""Who is alive, as one node sees it: by heartbeats that gossip carries, and by what others say that they miss.
+"""The failure detector, which is based on gossiped heartbeats and on the suspicions that other nodes report.
 
-========  =======================================================  =================================
-status    entered when                                             ends with
-========  =======================================================  =================================
-up        its heartbeat rose, or a link to it came up              no rise for ``SUSPECT_ROUNDS``
-suspect   one node suspects it: this one or another                a higher heartbeat, a new link
-down      at least ``DOWN_WITNESSES`` nodes suspect it             the same, or the end of all
-                                                                   witnesses but one
-========  =======================================================  =================================
+=======  ==============================================  ==============================================
+status   entered when                                    left when
+=======  ==============================================  ==============================================
+up       the member's heartbeat increases, or a link     its heartbeat has not increased for
+         to it comes up                                  ``SUSPECT_ROUNDS`` rounds
+suspect  this node or one other node suspects it         its heartbeat increases, or a link comes up
+down     at least ``DOWN_WITNESSES`` nodes suspect it    the same, or at most one witness remains
+=======  ==============================================  ==============================================
 
-Time is this node's own rounds: one that stood still has not missed anything. Nothing is routed by this and nobody is
-removed because of it; :mod:`kvbus.core.links` has the direct evidence for that.
+Time is measured in this node's own gossip rounds, so a node that was paused does not suspect its peers when it resumes.
+The status never affects routing and never removes a member. Routing uses :mod:`kvbus.core.links`.
 """
 
 from __future__ import annotations
@@ -24,39 +24,40 @@ SUSPECT_ROUNDS = 6
 DOWN_WITNESSES = 2
 
 Heartbeat = tuple[int, int]
-"""A member's incarnation, and the counter that it raises every round."""
+"""A member's incarnation and a counter that it increments in every round."""
 UNHEARD: Heartbeat = (0, 0)
 
 
 class Verdict(NamedTuple):
-    """What is thought of a member: ``up``, ``suspect`` or ``down``, and which nodes suspect it."""
+    """A member's status (``up``, ``suspect`` or ``down``) and the nodes that suspect it."""
 
     status: str
     witnesses: tuple[NodeIndex, ...]
 
 
 class FailureDetector:
-    """The heartbeats that one node knows, and who suspects whom.
+    """The heartbeats and suspicions that one node knows about.
 
-    A witness's word is about one heartbeat: whoever knows a higher one ignores it. It comes from the witness itself,
-    never through others, and each replaces the one before.
+    A *witness* is a node that suspects a member. Its suspicion refers to one heartbeat, and a node that knows a higher
+    heartbeat ignores it. Suspicions are never relayed, and each report from a witness replaces its previous report.
     """
 
     def __init__(self, me: NodeIndex) -> None:
         self._me = me
         self._round = 0
         self._latest: dict[NodeIndex, Heartbeat] = {}
-        # The own round in which a member's heartbeat last rose.
+        # The local round in which each member's heartbeat last increased.
         self._rose: dict[NodeIndex, int] = {}
-        # The heartbeats that were known when a link to a member came up, which is news of it, too.
+        # Each member's known heartbeat at the time its link came up. A new link also shows that it is alive.
         self._met_at: dict[NodeIndex, Heartbeat] = {}
-        # By witness: its own heartbeat when it said so, and the heartbeats beyond which it has heard nothing.
+        # For each witness, its own heartbeat at the time of its report and the last heartbeat that it saw from each
+        # member that it suspects.
         self._words: dict[NodeIndex, tuple[Heartbeat, dict[NodeIndex, Heartbeat]]] = {}
 
     def begin_round(self, own: Heartbeat, linked: int) -> None:
-        """Begin this node's next round with its ``own`` heartbeat; ``linked`` are the nodes it has a link to, as bits.
+        """Start the next round with this node's ``own`` heartbeat. ``linked`` is a bit mask of the connected nodes.
 
-        A linked member that has never sent a heartbeat has no gossip, and counts as alive.
+        A connected member that has never sent a heartbeat is assumed to run without gossip and counts as alive.
         """
         self._round += 1
         self._latest[self._me] = own
@@ -65,20 +66,20 @@ class FailureDetector:
                 self._rose[NodeIndex(member)] = self._round
 
     def met(self, member: NodeIndex) -> None:
-        """Take note that a link to ``member`` has come up: what was missed before does not count against it."""
+        """Record that a link to ``member`` has come up, and disregard the heartbeats that it missed earlier."""
         self._rose[member] = self._round
         self._met_at[member] = self.heartbeat(member)
 
     def heartbeat(self, member: NodeIndex) -> Heartbeat:
-        """Return the highest heartbeat that is known of ``member``."""
+        """Return the highest known heartbeat of ``member``."""
         return self._latest.get(member, UNHEARD)
 
     def suspects(self, member: NodeIndex) -> bool:
-        """Say whether this node itself suspects ``member``."""
+        """Return whether this node itself suspects ``member``."""
         return member != self._me and self._round - self._rose.get(member, 0) >= SUSPECT_ROUNDS
 
     def take(self, sender: NodeIndex, heartbeats: Sequence[Heartbeat], suspected: int) -> None:
-        """Take what ``sender`` knows: heartbeats by short id, and as bits the members that it suspects itself."""
+        """Merge a digest from ``sender``: its heartbeats by short id, and a bit mask of the members it suspects."""
         latest = self._latest
         for index, heartbeat in enumerate(heartbeats):
             member = NodeIndex(index)
@@ -91,7 +92,7 @@ class FailureDetector:
             self._words[sender] = said_at, word
 
     def verdict(self, member: NodeIndex) -> Verdict:
-        """Return what is thought of ``member``; words of witnesses that this node suspects itself do not count."""
+        """Return the status of ``member``, ignoring the reports of witnesses that this node suspects."""
         known = self.heartbeat(member)
         if member == self._me or (self._met_at.get(member) == known and not self.suspects(member)):
             return Verdict("up", ())

@@ -1,4 +1,4 @@
-"""Refuses operations and keyspace settings that another member does not support."""
+"""The feature gate, which rejects operations and keyspace settings that another member does not support."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class FeatureGate:
         """Check that every member of ``document`` is connected and supports ``feature``.
 
         Raises:
-            Unsupported: a member does not support it, or is not connected and might not support it.
+            Unsupported: A member does not support it, or is not connected and might not support it.
         """
         connected, down = self._peers(document)
         fixes: list[str] = []

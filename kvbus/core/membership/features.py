@@ -1,6 +1,6 @@
 """The features that some released version lacks. Source: PEER_PROTOCOL.md, "Features".
 
-An entry in ``FEATURES`` makes a node announce the feature and refuse its operations and settings until the other
+An entry in ``FEATURES`` makes a node announce the feature and reject its operations and settings until the other
 members have announced it too.
 """
 
@@ -14,12 +14,12 @@ from kvbus.core.keyspace import Keyspace
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Feature:
-    """What a node may use only if the other members support it.
+    """A set of operations and settings that a node may use only if the other members support them.
 
     Attributes:
         operations: Kinds of client operations, as in ``RequestColumns.kind``.
-        settings: Fields of ``Keyspace`` with their allowed values. The first value is the default, which describes
-            the behaviour of versions without the feature.
+        settings: Fields of ``Keyspace`` with their allowed values. The first value is the default, which describes the
+            behaviour of versions without the feature.
     """
 
     operations: tuple[str, ...] = ()

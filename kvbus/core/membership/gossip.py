@@ -1,4 +1,4 @@
-"""Gossip: every round a node tells some others, picked at random, which heartbeats it knows and whom it suspects."""
+"""The gossip protocol. In each round, a node sends its known heartbeats and its suspicions to random peers."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ RECEIVERS = 5
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """What one node knows at one of its rounds.
+    """The gossip message that a node sends in one round.
 
-    ``heartbeats`` has one for each member, by short id; ``suspected`` are the members that the sender itself suspects,
-    as bits.
+    Attributes:
+        heartbeats: The highest known heartbeat of each member, by short id.
+        suspected: A bit mask of the members that the sender itself suspects.
     """
 
     sender: NodeIndex
@@ -29,7 +30,7 @@ class Digest:
 
 
 class Gossip:
-    """One node's part in the gossip. ``rng`` picks the receivers; ``encode`` and ``decode`` know a digest's bytes."""
+    """One node's gossip state. ``rng`` chooses the receivers, and ``encode`` and ``decode`` serialize digests."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class Gossip:
         self.rounds_total = 0
 
     def receive(self, frames: Iterable[bytes]) -> int:
-        """Take digests that arrived; return how many were dropped because they are none."""
+        """Merge the received digests, and return the number of malformed frames that were dropped."""
         dropped = 0
         for frame in frames:
             try:
@@ -62,9 +63,9 @@ class Gossip:
         return dropped
 
     def spread(self, topology: Topology, linked: int) -> list[tuple[bytes, bytes]]:
-        """Make one round; return what is to be published: receivers' names and the digest.
+        """Run one gossip round, and return the name of each receiver with the encoded digest.
 
-        ``linked`` are the nodes that this one has a link to, as bits.
+        ``linked`` is a bit mask of the nodes that are connected to this one.
         """
         self.rounds_total += 1
         detector, members = self._detector, [NodeIndex(i) for i in range(len(topology.members))]
@@ -77,9 +78,9 @@ class Gossip:
         return [(topology.members[receiver].name.encode(), frame) for receiver in receivers]
 
     def met(self, member: NodeIndex) -> None:
-        """Take note that a link to ``member`` has come up, or that it is new."""
+        """Record that a link to ``member`` has come up, or that the member has just joined."""
         self._detector.met(member)
 
     def verdicts(self, topology: Topology) -> dict[NodeIndex, Verdict]:
-        """Return what is thought of each member."""
+        """Return the failure detector's status for each member."""
         return {NodeIndex(i): self._detector.verdict(NodeIndex(i)) for i in range(len(topology.members))}

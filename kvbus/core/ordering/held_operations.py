@@ -1,7 +1,8 @@
-"""Operations of clients that came while an earlier one of the same client on the same key had no answer.
+"""The queue of operations that arrived while the same client had an earlier operation in flight on the same key.
 
-They begin when it has one, so that a mode never has to put them in order: not while it waits for a quorum, forwards to
-another node or looks for a leader. Neighbours in the queue go together if they are of one kind and ask for the same.
+A held operation starts when the earlier one is answered. A mode therefore never has to order operations, even while it
+waits for a quorum, forwards to another node or looks for a leader. Adjacent operations in a queue start together if
+they have the same kind and, for writes, the same options.
 Source: PROTOCOL.md, "Order".
 """
 
@@ -16,35 +17,35 @@ from kvbus.core.tick import Effects
 from kvbus.errors import Overloaded
 
 _MOST_CLIENTS = 1024
-"""From here on those are forgotten that have nothing under way."""
+"""At this number of clients, the entries of clients without operations in flight are evicted."""
 _TOGETHER_OPERATIONS, _TOGETHER_BYTES = 256, 64 << 10
-"""On one key: all that may begin in a step has to fit into a frame to a peer."""
+"""The limits for operations that start together on one key, which must fit into one peer frame."""
 _LOOK_SECONDS = 0.01
 _WAIT_SHARE = 0.75
-"""An operation that has waited for this part of its deadline is not begun any more: it would end in a timeout."""
+"""An operation that has waited for this fraction of its deadline is rejected, because it would time out."""
 _STEPS_OF_DEADLINE = 16
-"""Waiting is counted in these, so that operations still share columns."""
+"""Waiting time is rounded up to this many steps per deadline, so that operations can still be batched."""
 _RETRY_AFTER_MS = 20
 
 Order = KeyOrder[RequestColumns]
 
 
 class HeldOperations:
-    """What each client has under way, and what waits for it; ``most`` operations may wait.
+    """Each client's operations in flight and the operations that wait for them. At most ``most`` may wait.
 
-    The intake tells what comes, the node what is answered.
+    The request decoder reports new operations, and the node reports the answered ones.
     """
 
     def __init__(self, most: int) -> None:
         self._most = most
         self._orders: dict[tuple[object, str], Order] = {}
-        # When each of those that wait came; what has come since the last step has no time yet.
+        # The arrival time of each waiting operation. Those that arrived after the last step have no time yet.
         self._since: dict[RequestColumns, float] = {}
         self._fresh: list[RequestColumns] = []
         self._look_at = inf
 
     def admits(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
-        """Say whether all of ``call`` may begin at once; then it is under way. Else :meth:`hold` takes it apart."""
+        """Mark ``call`` as in flight and return True if all of it can start now. Otherwise use :meth:`hold`."""
         client = (call.origin[0], keyspace)
         order = self._orders.get(client)
         if order is None:
@@ -73,7 +74,7 @@ class HeldOperations:
         return False
 
     def hold(self, columns: RequestColumns) -> RequestColumns:
-        """Have those operations of one call wait whose turn has not come; return the others."""
+        """Queue the operations of one call that must wait, and return those that can start."""
         call = columns.calls[0]
         assert call.order is not None
         call.is_divided = True
@@ -92,7 +93,7 @@ class HeldOperations:
         return columns.select(sorted(index for key in begun for index in places[key]))
 
     def look(self, now: float, out: Effects) -> None:
-        """Refuse what has waited too long to be begun."""
+        """Reject the operations that have waited too long."""
         if self._fresh:
             self._since.update(dict.fromkeys(self._fresh, now))
             self._look_at = min(self._look_at, *(_give_up_at(part, now) for part in self._fresh))
@@ -107,7 +108,7 @@ class HeldOperations:
             out.wake(self._look_at)
 
     def next(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
-        """Return the operations whose turn has come with these answers."""
+        """Return the operations that can start now that the calls ``answered`` are complete."""
         found: dict[tuple[str, str, Options], RequestColumns] = {}
         alone: list[RequestColumns] = []
         for call in answered:
@@ -128,7 +129,7 @@ class HeldOperations:
         return [*found.values(), *alone]
 
     def _begin(self, order: Order, key: bytes, now: float) -> list[RequestColumns]:
-        """Take what waits first on ``key``, and what can go with it."""
+        """Start the first waiting operation on ``key`` and the following ones that can be batched with it."""
         begun: list[RequestColumns] = []
         size = 0
         while (part := order.next(key)) is not None and len(begun) < _TOGETHER_OPERATIONS and size < _TOGETHER_BYTES:
@@ -152,7 +153,7 @@ class HeldOperations:
             "an earlier operation on the same key had no answer before this one's time was over; nothing was done",
             details={"retry_after_ms": _RETRY_AFTER_MS},
         )
-        # Each slot has to be told; the last one completes the call, if nothing else of it is open.
+        # Every slot must get the error. The last one completes the call unless it has other operations pending.
         if [call.refuse(slot, error) for slot in part.slots][-1]:
             out.reply(call)
 
@@ -162,7 +163,7 @@ def _give_up_at(part: RequestColumns, since: float) -> float:
 
 
 def _less_the_wait(options: Options, seconds: float) -> Options:
-    """Leave an operation the time that its wait has left it, so that it ends when it would have ended without one."""
+    """Subtract the waiting time from the deadline, so that waiting does not postpone the timeout."""
     step_ms = options.deadline_ms / _STEPS_OF_DEADLINE
     left_ms = options.deadline_ms - ceil(seconds * 1000 / DEADLINE_SHARE / step_ms) * step_ms
     return options._replace(deadline_ms=max(1, int(left_ms)))

@@ -1,4 +1,4 @@
-"""The order of one client's operations on one key: the next begins when the one before has ended."""
+"""Per-key ordering for one client: an operation starts only after the previous one on its key has finished."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ Item = TypeVar("Item", bound=_HasKind)
 
 
 class KeyOrder(Generic[Item]):
-    """What one client has under way in one keyspace, and what waits for it.
+    """One client's in-flight and waiting operations in one keyspace.
 
-    ``open`` has each key with something under way, and its kind. Gets of a key go side by side, and so do operations
-    that :meth:`begin` adds. Invariant: on a key where something waits, something is under way.
+    ``open`` maps each key with an operation in flight to the kind of that operation. Gets of the same key run
+    concurrently, and so do the operations that :meth:`begin` adds.
+
+    Invariant: a key that has a waiting operation also has an operation in flight.
     """
 
     __slots__ = ("_behind", "_beside", "open")
 
     def __init__(self) -> None:
         self.open: dict[bytes, str] = {}
-        # How many more than one are under way, where that is so.
+        # The number of additional operations in flight, for keys that have more than one.
         self._beside: dict[bytes, int] = {}
         self._behind: dict[bytes, deque[Item]] = {}
 
@@ -35,7 +37,7 @@ class KeyOrder(Generic[Item]):
         return bool(self._behind)
 
     def admits(self, key: bytes, kind: str) -> bool:
-        """Say whether an operation may begin at once; then it is under way."""
+        """Return whether an operation can start immediately, and mark it as in flight if it can."""
         before = self.open.get(key)
         if before is None:
             self.open[key] = kind
@@ -46,11 +48,11 @@ class KeyOrder(Generic[Item]):
         return False
 
     def wait(self, key: bytes, item: Item) -> None:
-        """Have ``item``, which may not begin, wait behind all others on ``key``."""
+        """Add ``item`` to the end of the queue for ``key``."""
         self._behind.setdefault(key, deque()).append(item)
 
     def ended(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Note that an operation on each of ``keys`` has ended; return those on which the next one must begin."""
+        """Record that one operation on each of ``keys`` has finished, and return the keys whose next one must start."""
         under_way, beside, behind = self.open, self._beside, self._behind
         if not beside and not behind:
             if len(keys) == len(under_way):
@@ -70,12 +72,12 @@ class KeyOrder(Generic[Item]):
         return due
 
     def next(self, key: bytes) -> Item | None:
-        """Return what waits first on ``key``."""
+        """Return the first waiting operation on ``key`` without removing it."""
         queue = self._behind.get(key)
         return queue[0] if queue else None
 
     def begin(self, key: bytes) -> Item:
-        """Take what waits first on ``key``: it is under way now, beside what is."""
+        """Dequeue the first waiting operation on ``key``, and mark it as in flight alongside any others."""
         queue = self._behind[key]
         item = queue.popleft()
         if not queue:
@@ -87,18 +89,18 @@ class KeyOrder(Generic[Item]):
         return item
 
     def take_back(self, key: bytes, item: Item) -> None:
-        """Have ``item``, which was under way beside others, wait again, before all that waits."""
+        """Return ``item``, which was in flight alongside other operations, to the front of the queue."""
         self._end_beside(key)
         self._behind.setdefault(key, deque()).appendleft(item)
 
     def waiting(self) -> Iterator[tuple[bytes, Item]]:
-        """Yield all that waits, by key."""
+        """Yield every waiting operation with its key."""
         for key, queue in self._behind.items():
             for item in queue:
                 yield key, item
 
     def withdraw(self, key: bytes, item: Item) -> None:
-        """Forget ``item``, which waits."""
+        """Remove the waiting operation ``item`` from its queue."""
         queue = self._behind[key]
         queue.remove(item)
         if not queue:

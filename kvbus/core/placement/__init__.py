@@ -1,1 +1,1 @@
-"""Which nodes hold which partition: the ring, the assignment, its load bound, and who comes first."""
+"""Replica placement: the hash ring, the assignment of partitions to nodes, load bounds and preference order."""

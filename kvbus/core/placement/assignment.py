@@ -1,10 +1,11 @@
-"""Who holds which partition while a table is being worked out: legal states only, moved by augmenting paths.
+"""The working assignment of replicas to nodes during placement, which is modified along augmenting paths.
 
-Nodes, racks and partitions are numbers of one group (see ``load_bound``). The rules that every state keeps: N distinct
-nodes a partition at most, and each rack between its floor and its ceiling, counting slots that are still open.
+Nodes, racks and partitions are numbered within one group (see ``load_bound``). Every state satisfies two rules. A
+partition has at most N distinct nodes. Each rack's replica count lies between its floor and its ceiling, where unfilled
+slots count towards the floors.
 
-A path is searched in the residual graph of the flow *partition → (partition, rack) → node*. So when no path is found,
-no sequence of allowed moves whatever helps: the search decides what is possible, it does not guess.
+Paths are searched in the residual graph of the flow *partition → (partition, rack) → node*. The search is therefore
+exact: if it finds no path, no sequence of permitted moves exists.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvbus.core.placement.load_bound import RackRule
 
 Rule = Callable[[int, int], bool]
-"""``(partition, node) -> bool``: may this replica be given up, or taken?"""
+"""A predicate ``(partition, node) -> bool`` for whether the node may release, or receive, that replica."""
 
 
 def anything(partition: int, node: int) -> bool:
@@ -24,9 +25,15 @@ def anything(partition: int, node: int) -> bool:
 
 
 class Assignment:
-    """The replicas of one group: ``holders[partition]`` are nodes in order of arrival, ``held[node]`` partitions.
+    """The replica assignment of one group.
 
-    ``racks`` gives each node's rack, ``rule`` each rack's floor and ceiling, ``replicas`` is N.
+    ``holders[partition]`` lists the partition's nodes in the order they were added, and ``held[node]`` lists the node's
+    partitions.
+
+    Args:
+        replicas: The replication factor N.
+        racks: The rack of each node.
+        rule: The floor and the ceiling of each rack.
     """
 
     def __init__(self, partitions: int, replicas: int, racks: Sequence[int], rule: RackRule) -> None:
@@ -48,29 +55,29 @@ class Assignment:
         return self._replicas - len(self.holders[partition])
 
     def add(self, partition: int, node: int) -> None:
-        """Give a replica of ``partition`` to ``node``, which the caller guarantees has none."""
+        """Assign a replica of ``partition`` to ``node``, which must not have one already."""
         self.holders[partition][node] = None
         self.held[node][partition] = None
         self._counts[partition][self._racks[node]] += 1
 
     def drop(self, partition: int, node: int) -> None:
-        """Take the replica of ``partition`` away from ``node``."""
+        """Remove the replica of ``partition`` from ``node``."""
         del self.holders[partition][node]
         del self.held[node][partition]
         self._counts[partition][self._racks[node]] -= 1
 
     def may_fill(self, partition: int, node: int) -> bool:
-        """Say whether ``node`` may take one of the open slots of ``partition``."""
+        """Return whether ``node`` may fill an open slot of ``partition``."""
         return node not in self.holders[partition] and self._rack_may_fill(partition, self._racks[node])
 
     def may_replace(self, partition: int, giver: int, taker: int) -> bool:
-        """Say whether ``taker`` may hold ``partition`` in the place of ``giver``, which holds it."""
+        """Return whether the replica of ``partition`` may move from node ``giver`` to node ``taker``."""
         return taker not in self.holders[partition] and self._may_swap(
             partition, self._racks[giver], self._racks[taker]
         )
 
     def misplaced(self, partition: int) -> list[int]:
-        """Return the holders in racks that hold too much of ``partition``; any one of them has to go. Empty: none."""
+        """Return the nodes in racks with too many replicas of ``partition``. One of them must be evicted, if any."""
         counts, floors, ceilings = self._counts[partition], self._rule.floors, self._rule.ceilings
         excess = max(counts[rack] - ceilings[rack] for rack in range(self._rack_count))
         if excess > 0:
@@ -83,15 +90,15 @@ class Assignment:
         return [node for node in self.holders[partition] if bad[self._racks[node]]]
 
     def fill(self, partition: int, limits: Sequence[int], gives: Rule) -> bool:
-        """Fill one open slot of ``partition``, moving replicas that ``gives`` allows; False where nothing fits."""
+        """Fill one open slot of ``partition``, moving replicas as ``gives`` allows. Return False if impossible."""
         return self._augment([self._part(partition)], limits, gives, anything)
 
     def relieve(self, nodes: Iterable[int], limits: Sequence[int], gives: Rule, takes: Rule) -> bool:
-        """Move one replica's worth of load from one of ``nodes`` to a node below its limit; False: impossible."""
+        """Shift one replica of load from one of ``nodes`` to a node below its limit. Return False if impossible."""
         return self._augment(list(nodes), limits, gives, takes)
 
     def reach(self, partition: int, gives: Rule) -> list[int]:
-        """Return the nodes of which one must take more if one more replica of ``partition`` is to find a place."""
+        """Return the nodes that could absorb the additional load of one more replica of ``partition``."""
         _, parents = self._search([self._part(partition)], [0] * len(self.held), gives, anything)
         return [vertex for vertex in parents if vertex < len(self.held)]
 
@@ -148,7 +155,7 @@ class Assignment:
     def _search(
         self, starts: Sequence[int], limits: Sequence[int], gives: Rule, takes: Rule
     ) -> tuple[int | None, dict[int, int | None]]:
-        """Search breadth first for a node below its limit; return it and every vertex reached with its parent."""
+        """Search breadth-first for a node below its limit. Return it and the parent of every visited vertex."""
         parents: dict[int, int | None] = dict.fromkeys(starts)
         unseen: list[list[int]] = [[] for _ in range(self._rack_count)]
         for node, rack in enumerate(self._racks):
@@ -186,7 +193,10 @@ class Assignment:
                 yield self._slot(partition, rack)
 
     def _takers(self, partition: int, rack: int, unseen: list[int], takes: Rule) -> Iterator[int]:
-        """Yield the slot's possible takers, which leave ``unseen``, then the partition where the rack can spare it."""
+        """Yield the slot's possible target nodes and remove them from ``unseen``.
+
+        The partition's vertex is yielded last if the rack is above its floor.
+        """
         holders = self.holders[partition]
         taken = [node for node in unseen if node not in holders and takes(partition, node)]
         if taken:

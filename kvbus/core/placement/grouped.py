@@ -1,7 +1,8 @@
-"""Placement where runs of partitions share a Raft group: both the partitions and the groups are spread evenly.
+"""Placement that balances both partitions and Raft groups when a range of partitions shares one group.
 
-A group lies where its run's first partition does. So these are placed by themselves, then those half-way between them,
-and so on: each of these rows of partitions is as even as can be, and so is their sum.
+A Raft group runs on the owners of the first partition in its range. These first partitions are placed on their own,
+then the partitions halfway between them, and so on. Each of these subsets is balanced as evenly as possible, and so is
+their sum.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def place_grouped(
     replicas: int | Mapping[str, int],
     raft_groups: int | None,
 ) -> Table:
-    """Lay the replicas as :func:`kvbus.core.placement.table.place` does; ``raft_groups`` None: one a partition."""
+    """Place replicas like :func:`kvbus.core.placement.table.place`. ``raft_groups=None`` means one per partition."""
     rows: list[tuple[str, ...]] = [()] * partitions
     for part in _parts(partitions, raft_groups or partitions):
         before = None if previous is None else previous[part]

@@ -1,20 +1,22 @@
-"""How many replicas each node may hold: shares, bounds and quotas. Arithmetic only, exact.
+"""Load bounds for replica placement: the share, bound and quota of each node, in exact arithmetic.
 
-One *group* is the set of nodes among which N replicas of each of Q partitions are laid (a data centre, or the whole
-cluster). Three rules come before balance: a node holds a partition at most once; each partition has N replicas; and
-they spread over racks as evenly as the racks' sizes allow, which with at least N racks means N distinct racks.
+A *group* is the set of nodes that hold N replicas of each of Q partitions. It is a data centre or the whole cluster.
+Three rules take priority over balance. A node holds at most one replica of a partition. Each partition has N replicas.
+The replicas are spread over the racks as evenly as the rack sizes allow, which means N distinct racks if there are at
+least N.
 
-A vector of loads belongs to some table exactly when it sums to Q·N, no load is above Q and each rack's loads sum to
-between Q·floor and Q·ceiling of that rack: the rules form a laminar matroid, whose Q-fold sums decompose into Q
-bases. So what is possible is known without a search, and the bound below is reached, not hoped for:
+A vector of loads is feasible if and only if it sums to Q·N, no load exceeds Q, and each rack's loads sum to between
+Q·floor and Q·ceiling of that rack. This holds because the rules form a laminar matroid, whose Q-fold sums decompose
+into Q bases. Feasibility is therefore known without a search, and the bound below is always achievable.
 
-- *share*: Q·N spread by weight, clipped at Q (water filling).
-- *bound*: max(⌈share⌉, ⌊1.10·share⌋). Where the rack rule rules that out, bounds rise one by one, always the one with
-  the least ratio of bound to share, until a table exists: no legal table has a smaller greatest ratio. (Rack mates
-  then share the ratio reached.)
-- *ruled share*: the fairest division of Q·N by weight that the rules allow; equal to the share where racks do not
-  bind. A rack that must hold more or less than its weight holds each of its nodes to 1.10 of the ruled share.
-- *quota*: the ruled share rounded to whole replicas within the bound; what placement aims at.
+- The *share* is Q·N divided by weight and capped at Q (water filling).
+- The *bound* is max(⌈share⌉, ⌊1.10·share⌋). If the rack rule makes that infeasible, the bound with the lowest ratio to
+  its share is incremented repeatedly until a table exists. No valid table has a lower maximum ratio. The other nodes in
+  the same rack are then allowed the same ratio.
+- The *ruled share* is the fairest division of Q·N by weight that the rules allow. It equals the share if the rack rule
+  is not binding. In a rack that must hold more or less than its weight, each node is limited to 1.10 times its ruled
+  share.
+- The *quota* is the ruled share rounded to whole replicas within the bound. Placement aims for the quota.
 
 Source: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018 (the bound 1 + ε; here ε = 0.10).
 """
@@ -32,7 +34,7 @@ SLACK = Fraction(11, 10)
 
 @dataclass(frozen=True, slots=True)
 class RackRule:
-    """The least and the most replicas of one partition that each rack may hold, by rack number."""
+    """The minimum and maximum number of replicas of one partition that each rack may hold, by rack number."""
 
     floors: tuple[int, ...]
     ceilings: tuple[int, ...]
@@ -40,18 +42,18 @@ class RackRule:
 
 @dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """Per node of a group: its weighted share, the fairest share that the rules allow, its bound and its quota."""
+    """The share, ruled share, bound and quota of each node in a group. The module docstring defines these terms."""
 
     shares: tuple[Fraction, ...]
     ruled_shares: tuple[Fraction, ...]
     bounds: tuple[int, ...]
     quotas: tuple[int, ...]
     tolerances: tuple[int, ...]
-    """What a node may hold at need: its usual bound or its ruled share, rounded up, whichever is more."""
+    """The load that a node may hold if necessary: the larger of its usual bound and its ruled share rounded up."""
 
 
 def rack_rule(sizes: Sequence[int], replicas: int) -> RackRule:
-    """Spread ``replicas`` copies of a partition over racks of ``sizes`` nodes as evenly as they allow.
+    """Spread ``replicas`` replicas of a partition as evenly as possible over racks with ``sizes`` nodes.
 
     The caller guarantees ``replicas <= sum(sizes)``.
     """
@@ -64,9 +66,9 @@ def rack_rule(sizes: Sequence[int], replicas: int) -> RackRule:
 
 
 def load_plan(weights: Sequence[int], racks: Sequence[int], rule: RackRule, partitions: int, replicas: int) -> LoadPlan:
-    """Work out shares, bounds and quotas of one group.
+    """Compute the shares, bounds and quotas of one group.
 
-    ``weights`` are the nodes' whole-number weights (> 0), ``racks`` their rack numbers, both by node. The caller
+    ``weights`` holds the positive integer weight of each node, and ``racks`` holds its rack number. The caller
     guarantees ``replicas <= len(weights)``.
     """
     total = partitions * replicas
@@ -84,7 +86,7 @@ def load_plan(weights: Sequence[int], racks: Sequence[int], rule: RackRule, part
 
 @dataclass(frozen=True, slots=True)
 class _Rack:
-    """One rack: its nodes, and the least and the most replicas that it holds of all partitions together."""
+    """A rack's nodes, and the minimum and maximum number of replicas that it holds across all partitions."""
 
     nodes: tuple[int, ...]
     least: int
@@ -119,7 +121,7 @@ def _level(weights: Sequence[int], limit: int, total: int | Fraction) -> Fractio
 
 
 def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, total: int) -> list[Fraction]:
-    """Divide ``total`` by weight as fairly as the racks' least and most allow: one common level, clamped by rack."""
+    """Divide ``total`` by weight, using one common water level that is clamped to each rack's limits."""
     rack_weights = [[weights[node] for node in rack.nodes] for rack in racks]
 
     def held(at: int, level: Fraction) -> Fraction:
@@ -150,12 +152,12 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
 
 
 def _capacity(bounds: Sequence[int], racks: Sequence[_Rack]) -> int:
-    """Return how many replicas the nodes can hold together within ``bounds`` and their racks' most."""
+    """Return how many replicas the nodes can hold in total within ``bounds`` and the rack maximums."""
     return sum(min(rack.most, sum(bounds[node] for node in rack.nodes)) for rack in racks)
 
 
 def _raise(bounds: list[int], shares: Sequence[Fraction], racks: Sequence[_Rack], limit: int, total: int) -> None:
-    """Raise bounds, least ratio to the share first, until each rack reaches its least and all together the total."""
+    """Raise bounds, lowest ratio to share first, until each rack's minimum and the total are feasible."""
     before = list(bounds)
     for rack in racks:
         _raise_within([rack], rack.least, bounds, shares, limit)
@@ -187,7 +189,7 @@ def _raise_within(
 
 
 def _tighten(bounds: list[int], ruled: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> None:
-    """Hold the nodes of each rack to 1.10 of their ruled share where a table still exists within that."""
+    """Limit the nodes of each rack to 1.10 times their ruled share, if a valid table still exists."""
     for rack in racks:
         tight = list(bounds)
         for node in rack.nodes:
@@ -197,7 +199,7 @@ def _tighten(bounds: list[int], ruled: Sequence[Fraction], racks: Sequence[_Rack
 
 
 def _quotas(bounds: Sequence[int], ruled: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> list[int]:
-    """Round the ruled shares to whole replicas, largest remainder first, within bounds and racks."""
+    """Round the ruled shares to whole replicas, largest remainder first, within the node and rack limits."""
     quotas = [min(floor(share), bound) for share, bound in zip(ruled, bounds, strict=True)]
     sums = [sum(quotas[node] for node in rack.nodes) for rack in racks]
     heap: list[tuple[int, Fraction, int, int]] = []

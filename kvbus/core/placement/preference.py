@@ -1,9 +1,9 @@
-"""Who comes first in each partition's preference order: every node about as often as its load asks.
+"""Balancing of the first positions in the partitions' preference lists, in proportion to each node's load.
 
-The first replica coordinates and, in CP, leads; so the firsts are a load of their own. A node that holds ``x`` replicas
-of N each is first ⌊x/N⌋ or ⌈x/N⌉ times: giving each holder 1/N of each partition meets that in fractions, so, the
-problem being a flow, whole numbers meet it too and augmenting paths find them. N may differ: while a cluster grows to
-the number of replicas that it is to have, some partitions have them already.
+The first replica coordinates requests and, in CP keyspaces, is the leader, so first positions are a load of their own.
+With replication factor N, a node that holds ``x`` replicas is first ⌊x/N⌋ or ⌈x/N⌉ times. Giving each replica 1/N of
+its partition is a fractional solution. Because this is a flow problem, an integer solution also exists, and augmenting
+paths find it. N can differ between partitions while a cluster grows to its configured replication factor.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from math import lcm
 
 
 def spread_firsts(orders: list[list[int]], nodes: int) -> None:
-    """Put another holder first where a node is first too often or too seldom; the rest of an order stays.
+    """Promote other replicas to first position until the nodes are balanced. The remaining order is preserved.
 
-    ``orders[partition]`` lists the holders, numbers below ``nodes``, in preference order.
+    ``orders[partition]`` lists the partition's nodes in preference order, as numbers below ``nodes``.
     """
-    # What one first place counts, so that each holder's part of it is a whole number.
+    # Scale the value of one first position so that each replica's fraction of it is an integer.
     whole = lcm(*map(len, orders))
     loads = [0] * nodes
     led: list[dict[int, None]] = [{} for _ in range(nodes)]
@@ -40,7 +40,7 @@ def spread_firsts(orders: list[list[int]], nodes: int) -> None:
 
 
 def _hand_on(starts: Sequence[int], limits: Sequence[int], orders: list[list[int]], led: list[dict[int, None]]) -> None:
-    """Move one first place from one of ``starts`` to a node below its limit, along a shortest path."""
+    """Move one first position from one of ``starts`` to a node below its limit, along a shortest path."""
     came: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
     queue = deque(starts)
     end: int | None = None

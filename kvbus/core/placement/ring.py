@@ -1,7 +1,7 @@
-"""The hash ring: where keys, partitions and the virtual nodes of servers lie.
+"""The consistent hash ring: the positions of keys, partitions and virtual nodes.
 
-The ring has 2^128 positions, of which ``Q`` partitions cover equal arcs. A key's place is MurmurHash3_x64_128 with
-its first 64-bit word on top, so that the partition is simply that word's highest bits.
+The ring has 2^128 positions, which ``Q`` partitions divide into equal arcs. A key's position is its MurmurHash3_x64_128
+with the first 64-bit word as the high half, so the partition is the top bits of that word.
 Source: PROTOCOL.md, "Routing"; DeCandia et al., "Dynamo", 2007, §4.2 and §6.2 (strategy 3).
 """
 
@@ -19,7 +19,7 @@ RING_BITS = 128
 HASH_BITS = 64
 MAX_PARTITIONS = 65_536
 TOKENS_PER_NODE = 64
-"""Virtual nodes of the heaviest server; a lighter one has its proportion of them, at least one."""
+"""The number of virtual nodes of the server with the highest weight. Others have proportionally fewer, at least one."""
 
 
 def key_hash(keyspace: str, key: bytes) -> int:
@@ -39,7 +39,7 @@ def partition_shift(partitions: int) -> int:
 
 
 def partition_of(hash_word: int, shift: int) -> Partition:
-    """Return the partition of a key hash; ``shift`` comes from :func:`partition_shift`."""
+    """Return the partition of a key hash. ``shift`` comes from :func:`partition_shift`."""
     return Partition(hash_word >> shift)
 
 
@@ -51,8 +51,8 @@ def partition_position(partition: Partition, partitions: int) -> int:
 def node_tokens(name: str, count: int) -> list[int]:
     """Return the ring positions of a node's first ``count`` virtual nodes, unsorted.
 
-    They follow from the name alone, so that a change of weight adds or takes away tokens at the end of the list
-    and leaves the others where they are.
+    The positions depend only on the name. A change of weight therefore adds or removes tokens at the end of the list
+    and does not move the others.
     """
     stem = name.encode() + b"\0"
     words = (mmh3.hash64(stem + index.to_bytes(4, "little"), 0, True, signed=False) for index in range(count))
@@ -60,9 +60,9 @@ def node_tokens(name: str, count: int) -> list[int]:
 
 
 class Ring:
-    """The virtual nodes of all servers in ring order; never changes.
+    """An immutable ring of the virtual nodes of all servers.
 
-    ``weights`` maps a server's name to its weight (> 0). The order of the map does not matter.
+    ``weights`` maps each server's name to its positive weight. The order of the mapping does not matter.
     """
 
     def __init__(self, weights: Mapping[str, float]) -> None:
@@ -90,7 +90,7 @@ class Ring:
                     return
 
     def distance(self, position: int, name: str) -> int:
-        """Return how far a clockwise walk from ``position`` goes until it meets a token of the server ``name``."""
+        """Return the clockwise distance from ``position`` to the next token of the server ``name``."""
         tokens = self._tokens[name]
         index = bisect_left(tokens, position)
         return tokens[index] - position if index < len(tokens) else tokens[0] + (1 << RING_BITS) - position

@@ -1,24 +1,26 @@
-"""Which nodes hold which partition: ``place(previous, members)``.
+"""The placement algorithm, ``place(previous, members)``, which assigns the replicas of each partition to nodes.
 
-The rules, the first before the last:
+The rules are, in order of priority:
 
-1. Each partition has N distinct nodes (all of them where there are fewer than N), the asked number in each data centre.
-2. They are in distinct racks where there are enough, and else spread over the racks as evenly as can be.
-3. A node that comes receives replicas and nobody else does; of a node that goes only its own replicas move.
-4. Bounded load: a node holds at most max(⌈share⌉, ⌊1.10·share⌋) replicas of its weighted share, or, where rules 1 and 2
-   rule that out, the proven optimum: :mod:`kvbus.core.placement.load_bound` says how both are computed,
-   :func:`load_bounds` returns them. Where rule 3 leaves no way to keep it (a removed node's replicas whose only legal
-   takers are full), the node with the least ratio of load to share takes one more; the next call with the same members
-   fixes that.
-5. Each node is first in preference in its proportion (:mod:`kvbus.core.placement.preference`).
+1. Each partition has N distinct nodes, or all nodes if there are fewer than N. Each data centre holds the number of
+   replicas that is configured for it.
+2. The replicas are in distinct racks if there are enough racks, and are otherwise spread as evenly as possible.
+3. When a node joins, only that node receives replicas. When a node leaves, only its replicas move.
+4. Load is bounded. A node holds at most max(⌈share⌉, ⌊1.10·share⌋) replicas, where the share follows from its weight.
+   If rules 1 and 2 make that infeasible, the bound is the proven optimum. :mod:`kvbus.core.placement.load_bound`
+   explains both, and :func:`load_bounds` returns them. Rule 3 can force a violation when all valid targets for a
+   removed node's replica are full. The node with the lowest ratio of load to share then takes the replica, and the
+   next call with the same members restores the bound.
+5. Each node is first in a proportional number of preference lists (:mod:`kvbus.core.placement.preference`).
 
-The cold walk (``previous is None``) goes clockwise from each partition and passes nodes that have their quota. Later
-tables start from the previous one. A newcomer takes ⌊share⌋ replicas, and at most 1.2 times that where more is needed
-to bring the others under their bounds; a member that held nothing counts as one. Where nodes come as others go, they
-take over the replicas of those; the next call with the same members evens out the rest. With the same set of names
-(new weights, racks or numbers of replicas), as few replicas move as bring every node between ⌊0.9·share⌋ and its bound.
+The initial placement (``previous is None``) walks the ring clockwise from each partition and skips nodes that have
+reached their quota. Later tables start from the previous one. A new node receives ⌊share⌋ replicas, or up to 1.2 times
+that number if this is needed to bring the others within their bounds. A member that held no replicas counts as new. If
+nodes join while others leave, the new nodes take over the replicas of the leaving ones, and the next call with the same
+members balances the rest. If only weights, racks or replication factors change, the algorithm moves as few replicas as
+it needs to bring every node between ⌊0.9·share⌋ and its bound.
 
-Same arguments, same table: neither the order of ``members`` nor the process's hash seed matters.
+The result is deterministic. It depends neither on the order of ``members`` nor on the process's hash seed.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from kvbus.core.placement.ring import Ring, partition_position, partition_shift
 from kvbus.core.types import Partition
 
 Table = tuple[tuple[str, ...], ...]
-"""By partition, the names of its replicas in preference order."""
+"""The names of each partition's replicas, in preference order."""
 
 LEAST_OF_SHARE = Fraction(9, 10)
 MOST_OF_LEAST_MOVES = Fraction(12, 10)
@@ -44,7 +46,7 @@ MOST_OF_LEAST_MOVES = Fraction(12, 10)
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PlacedNode:
-    """A node that may hold replicas; ``weight`` (> 0) is its capacity beside the others'."""
+    """A node that may hold replicas. ``weight`` is positive and gives its capacity relative to the other nodes."""
 
     name: str
     dc: str = "dc1"
@@ -54,7 +56,7 @@ class PlacedNode:
 
 @dataclass(frozen=True, slots=True)
 class LoadBound:
-    """A node's weighted share of all replicas, the fairest share that the rack rule leaves it, and its bound."""
+    """A node's weighted share of all replicas, its fairest share under the rack rule, and its load bound."""
 
     share: float
     ruled_share: float
@@ -64,13 +66,14 @@ class LoadBound:
 def place(
     previous: Table | None, members: Sequence[PlacedNode], *, partitions: int, replicas: int | Mapping[str, int]
 ) -> Table:
-    """Lay the replicas of every partition on members; see the module's rules.
+    """Assign the replicas of every partition to members, following the rules in the module docstring.
 
-    ``replicas`` is the number over all members, or the number in each data centre: then a data centre that is not
-    named holds nothing.
+    ``replicas`` is either the replication factor of the whole cluster or a mapping with one for each data centre. A
+    data centre that is not in the mapping holds no replicas.
 
     Raises:
-        ValueError: a setting is impossible, two members share a name, or ``previous`` has other partitions.
+        ValueError: A setting is invalid, two members have the same name, or ``previous`` has a different number of
+            partitions.
     """
     groups = _groups(members, partitions, replicas)
     if previous is not None and len(previous) != partitions:
@@ -99,7 +102,7 @@ def load_bounds(
     """Return the share and the bound of each member that holds replicas, by name.
 
     Raises:
-        ValueError: as for :func:`place`.
+        ValueError: A setting is invalid, or two members have the same name.
     """
     return {
         name: LoadBound(float(group.plan.shares[node]), float(group.plan.ruled_shares[node]), group.plan.bounds[node])
@@ -110,7 +113,7 @@ def load_bounds(
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """The members among which N replicas are laid, sorted by name; ``racks`` and ``plan`` go by their index."""
+    """The members that share N replicas of each partition, sorted by name. ``racks`` and ``plan`` use this order."""
 
     names: tuple[str, ...]
     weights: tuple[int, ...]
@@ -156,9 +159,9 @@ def _group(members: Sequence[PlacedNode], partitions: int, replicas: int) -> _Gr
 
 
 class _GroupPlacement:
-    """Works out one group's table: evict what may not stay, fill what is open, load newcomers or rebalance.
+    """The placement of one group: evict misplaced replicas, fill open slots, then load new nodes or rebalance.
 
-    A fresh replica is one that this call placed: it alone may be moved about while open slots are filled.
+    A replica is *fresh* if this call placed it. Only fresh replicas may be moved while open slots are filled.
     """
 
     def __init__(self, group: _Group, previous: Table | None, partitions: int) -> None:
@@ -175,7 +178,7 @@ class _GroupPlacement:
         self._number = number
 
     def run(self, *, is_same: bool) -> Assignment:
-        """Return the finished assignment; ``is_same`` says that no node of any group comes or goes."""
+        """Return the finished assignment. ``is_same`` is True if no node joins or leaves in any group."""
         for partition, nodes in enumerate(self._before):
             for node in nodes:
                 self._state.add(partition, node)
@@ -201,7 +204,7 @@ class _GroupPlacement:
                 self._state.drop(partition, max(nodes, key=lambda node: (self._surplus(node), node)))
 
     def _fill(self) -> None:
-        """Fill the open slots, one of each partition in turn: by the walk up to the quotas, else by a path."""
+        """Fill open slots round-robin, by the ring walk within the quotas or else by an augmenting path."""
         walks: dict[int, list[int]] = {}
         while waiting := [part for part in range(self._partitions) if self._state.open_slots(part)]:
             for partition in waiting:
@@ -222,7 +225,7 @@ class _GroupPlacement:
         return False
 
     def _fill_beyond_quotas(self, partition: int) -> None:
-        """Let a node take one more that stays within its bound or tolerance, or else has the least load to share."""
+        """Exceed a node's quota, preferring one within its tolerance and bound, then the lowest load-to-share ratio."""
         plan = self._plan
 
         def cost(node: int) -> tuple[bool, bool, Fraction, int]:
@@ -235,7 +238,7 @@ class _GroupPlacement:
         self._state.fill(partition, limits, self._is_fresh)
 
     def _order_by_walk(self, walks: Mapping[int, Sequence[int]]) -> None:
-        """Let the replicas that came in this call follow the others in the order of their walk."""
+        """Order the fresh replicas after the existing ones, in the order of the ring walk."""
         for partition, walk in walks.items():
             rank = {node: index for index, node in enumerate(walk)}
             before, holders = self._before[partition], self._state.holders[partition]
@@ -244,7 +247,7 @@ class _GroupPlacement:
             self._state.holders[partition] = dict.fromkeys(kept + fresh)
 
     def _load_newcomers(self, newcomers: Sequence[int]) -> None:
-        """Give each newcomer its share from those who have most to spare, then bring the others under their bounds."""
+        """Give each new node its share from the most overloaded nodes, then bring the others within their bounds."""
         arrived = dict.fromkeys(newcomers)
         plan = self._plan
         most = [self._partitions] * self._count
@@ -255,7 +258,7 @@ class _GroupPlacement:
         self._relieve_by_newcomers(arrived, most)
 
     def _relieve_by_newcomers(self, arrived: Mapping[int, None], most: Sequence[int]) -> None:
-        """Move replicas to newcomers, up to ``most``, until nobody is over its bound or the greatest ratio is least."""
+        """Move replicas to new nodes, up to ``most``, until all bounds hold or the maximum load ratio is minimal."""
         plan, state = self._plan, self._state
         usual = [min(pair) for pair in zip(plan.bounds, most, strict=True)]
 

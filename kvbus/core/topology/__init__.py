@@ -1,4 +1,4 @@
-"""Who is in the cluster and who owns what: the document that all members agree on, and the tables made from it."""
+"""Cluster membership and partition ownership: the agreed topology document and the lookup tables built from it."""
 
 from kvbus.core.topology.member import Member
 from kvbus.core.topology.tables import Topology

@@ -1,4 +1,4 @@
-"""What clients may wish to have changed, read from their requests: each becomes a function of documents."""
+"""The parser that turns admin requests for topology changes into functions from one document to the next."""
 
 from __future__ import annotations
 
@@ -28,9 +28,14 @@ Wish = Callable[[Document], Document]
 
 
 class Wishes:
-    """``keyspaces`` are those that this node serves by now, ``links`` tell which members run.
+    """Parses and validates requests to change members or keyspaces.
 
-    ``cluster``, ``leader_dc`` and the ``configured`` keyspaces are those of its file: who joins needs the same.
+    ``cluster``, ``leader_dc`` and ``configured`` come from this node's configuration file. A joining node must have the
+    same settings.
+
+    Args:
+        keyspaces: The keyspaces that this node currently serves.
+        links: The node's links, which show the members that are running.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class Wishes:
         members or keyspaces therefore belongs in the returned function, which raises ``BadRequest`` itself.
 
         Raises:
-            BadRequest: a field is missing or invalid.
+            BadRequest: A field is missing or invalid.
         """
         name = _text(fields, "name")
         if op == "admin.keyspace":
@@ -83,7 +88,7 @@ class Wishes:
         return document if restored is document else restored.next()
 
     def _refuse_stranger(self, fields: Mapping[str, object]) -> None:
-        """Keep out a node whose file differs from the members': most of these they would refuse a link."""
+        """Reject a joining node whose configuration differs. Most differences would also fail the peer handshake."""
         if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
             raise BadRequest(f"this is cluster {self._cluster!r}, not {cluster[:64]!r}; correct [cluster] name or join")
         if fields.get("leader_dc", self._leader_dc) != self._leader_dc:

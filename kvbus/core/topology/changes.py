@@ -1,18 +1,20 @@
-"""What may change in a topology document: each function returns the next one, or the same where nothing is to change.
+"""The permitted changes to a topology document.
 
-==============  =====================================================================================================
-``joined``      a new member, which owns nothing yet; or a member that comes back at other addresses
-``weighed``     a member is to hold more or less
-``leaving``     a member is to hold nothing
-``lost``        a member that will not come back; its replicas begin empty elsewhere
-``taken``       a taker that has copied partitions in advance becomes their owner
-``finished``    it has what their last owners had
-``gone``        a member that was leaving owns and holds nothing
-``opened``      a keyspace is new, or has other settings
-==============  =====================================================================================================
+Each function returns the next document, or its argument if there is nothing to change.
 
-The first four are what people ask for; they only set a new goal. The others are said by the nodes that they are about,
-when they are ready. So a change that is broken off waits, and goes on when its nodes do.
+=========================  ====================================================================================
+``add_member``             Adds a member that owns nothing yet, or updates the addresses of an existing member.
+``set_weight``             Changes a member's share of the replicas.
+``decommission``           Starts to move all replicas off a member.
+``force_remove_members``   Removes members that will not return. Their replicas start empty on other nodes.
+``transfer_ownership``     Makes a target node the owner of the partitions that it has copied in advance.
+``finish_moves``           Records that a target node has all data of the previous owners.
+``finish_decommission``    Removes a decommissioned member that no longer owns or holds any data.
+``set_keyspace``           Adds a keyspace or changes its settings.
+=========================  ====================================================================================
+
+Operators request the first four changes, which set a new target placement (``goal``). The nodes concerned propose the
+next three when they are ready. An interrupted rebalance therefore waits, and resumes when its nodes are running again.
 """
 
 from __future__ import annotations
@@ -30,10 +32,11 @@ from kvbus.errors import BadRequest
 
 
 def joined(document: Document, member: Member, voter: str) -> Document:
-    """Take in a node, or note where a member is and with which data directory; it keeps the weight that it has.
+    """Add a node, or update an existing member's addresses, location and voter name. A member keeps its weight.
 
     Raises:
-        BadRequest: it would hold nothing, as no copies go to its data centre; or the one that it was in needs it.
+        BadRequest: The node's data centre is configured to hold no replicas, or its previous data centre needs it to
+            maintain the replication factor.
     """
     node = document.named(member.name)
     if node is not None:
@@ -53,10 +56,10 @@ def joined(document: Document, member: Member, voter: str) -> Document:
 
 
 def weighed(document: Document, name: str, weight: float) -> Document:
-    """Have a member hold another share.
+    """Change a member's weight, which determines its share of the replicas.
 
     Raises:
-        BadRequest: there is no such member, or it is a witness.
+        BadRequest: The member does not exist or is a witness.
     """
     node = _member(document, name)
     entry = document.entries[node]
@@ -68,10 +71,10 @@ def weighed(document: Document, name: str, weight: float) -> Document:
 
 
 def leaving(document: Document, name: str) -> Document:
-    """Have the others take over all that a member holds.
+    """Start to decommission a member by assigning all its replicas to other nodes.
 
     Raises:
-        BadRequest: there is no such member, or too few would stay for the number of replicas.
+        BadRequest: The member does not exist or is a witness, or too few nodes would remain for the replication factor.
     """
     node = _member(document, name)
     entry = document.entries[node]
@@ -83,10 +86,10 @@ def leaving(document: Document, name: str) -> Document:
 
 
 def lost(document: Document, name: str) -> Document:
-    """Give up members for good, whose names commas divide: nothing is taken from them any more.
+    """Force-remove the members in the comma-separated list ``name``. No more data is copied from them.
 
     Raises:
-        BadRequest: there is no such member, or they hold the only copies.
+        BadRequest: A member does not exist or is a witness, or the members hold the only replicas of some keys.
     """
     after, known = document, {entry.member.name for entry in document.entries}
     for each in map(str.strip, name.split(",")):
@@ -103,10 +106,11 @@ def _lost(document: Document, node: NodeIndex) -> Document:
     after = _towards(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
     for other in document.living():
         if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
-            # Who was leaving stays where its copies have nowhere else to go.
+            # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
             kept = _towards(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
             after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
-    # What it was taking over is a lost replica like its others; what it was giving comes from the other owners.
+    # A replica that was moving to the removed node is lost like its other replicas. A replica that was moving from it
+    # is rebuilt from the other owners.
     moves = {
         partition: move._replace(giver=None) if move.giver == node else move
         for partition, move in document.moves.items()
@@ -116,19 +120,19 @@ def _lost(document: Document, node: NodeIndex) -> Document:
         after = replace(after, moves=moves, least=after.epoch)
     if len(after.goal[0]) == len(document.goal[0]):
         return after
-    # Nobody is left to take its replicas.
+    # No node is left to take over its replicas, so the replication factor drops.
     owners = tuple(_cut_to(after, row, len(after.goal[0])) for row in document.owners)
     return replace(after, owners=owners, least=after.epoch)
 
 
 def _cut_to(document: Document, row: tuple[NodeIndex, ...], count: int) -> tuple[NodeIndex, ...]:
-    """Leave out owners that are gone, as far as there are more than ``count``: the others' places are taken over."""
+    """Drop removed owners until ``count`` owners remain. Other nodes will replace any removed owners that stay."""
     surplus = [owner for owner in row if document.entries[owner].is_gone][: max(0, len(row) - count)]
     return tuple(owner for owner in row if owner not in surplus)
 
 
 def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
-    """Say whether ``node`` has a part in a partition's last replica; one that is moving needs both its ends."""
+    """Return whether the partition's last replica depends on ``node``. A moving replica needs source and target."""
     move = document.moves.get(partition)
     living = [owner for owner in document.owners[partition] if not document.entries[owner].is_gone]
     replicas = [{owner} if move is None or owner != move.taker else {owner, move.giver} for owner in living]
@@ -137,7 +141,7 @@ def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
 
 
 def wanted(document: Document, node: NodeIndex) -> list[int]:
-    """Return the partitions that ``node`` is to copy and take over, and that no other move is about."""
+    """Return the partitions that ``node`` must copy and take over, except those with a move in progress."""
     return [
         partition
         for partition, row in enumerate(document.goal)
@@ -146,7 +150,7 @@ def wanted(document: Document, node: NodeIndex) -> list[int]:
 
 
 def moving(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
-    """Return the replicas that are on their way or to be moved: partition, from whom, to whom."""
+    """Return the moves that are in progress or planned, as ``(partition, source, target)``."""
     found: list[tuple[int, NodeIndex | None, NodeIndex]] = [
         (partition, move.giver, move.taker) for partition, move in sorted(document.moves.items())
     ]
@@ -158,13 +162,13 @@ def moving(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
 
 
 def giver_of(document: Document, partition: int) -> NodeIndex | None:
-    """Return whose replica of a partition is the next to move; None where it is lost, or another one is to be added."""
+    """Return the source node of a partition's next move, or None if it was force-removed or a replica is added."""
     giver = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
     return None if giver is None or document.entries[giver].is_gone else giver
 
 
 def taken(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
-    """Make ``taker`` the owner of those of ``partitions`` that it is to take over, one replica of each."""
+    """Transfer one replica of each of ``partitions`` to ``taker``, skipping those that are not planned for it."""
     owners, moves, least, grown = list(document.owners), dict(document.moves), document.least, document.grown
     epoch = Epoch(document.epoch + 1)
     chosen = set(partitions).intersection(wanted(document, taker))
@@ -176,10 +180,11 @@ def taken(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Do
         else:
             row[row.index(giver)] = taker
         if giver is None:
-            # With one more replica, quorums still meet those of the number before, but not those of still fewer.
+            # After one replica is added, quorums still intersect those of the previous replica count, but not those of
+            # a lower count.
             least, grown = max(least, document.grown), epoch
         elif document.entries[giver].is_gone:
-            # It begins without what the last owner had, so nobody may count on that any more.
+            # The new replica lacks the previous owner's data, so quorums of earlier epochs are no longer valid.
             giver, least = None, epoch
         moves[partition] = Move(taker, giver, epoch)
         owners[partition] = goal if set(row) == set(goal) else tuple(row)
@@ -189,7 +194,7 @@ def taken(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Do
 
 
 def finished(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
-    """End moves whose taker has everything."""
+    """Finish the moves of ``partitions``, for which the target node ``taker`` now has all data."""
     over = {each for each in partitions if each in document.moves and document.moves[each].taker == taker}
     if not over:
         return document
@@ -197,9 +202,9 @@ def finished(document: Document, taker: NodeIndex, partitions: Iterable[int]) ->
 
 
 def progressed(document: Document, taker: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
-    """End the moves of partitions that ``taker`` has whole, and make it the owner of others, in one step.
+    """Finish the moves of the partitions ``over`` and make ``taker`` the owner of those ``ready``, in one epoch.
 
-    Each document costs every member some syncs.
+    The changes are combined because each new document costs every member several fsyncs.
     """
     after = finished(document, taker, over)
     before = after if after is document else replace(after, epoch=document.epoch)
@@ -208,7 +213,7 @@ def progressed(document: Document, taker: NodeIndex, over: Iterable[int], ready:
 
 
 def gone(document: Document, node: NodeIndex) -> Document:
-    """End the membership of a node that was leaving, if nobody needs it any more."""
+    """Remove a decommissioned node from the cluster if no partition and no move still needs it."""
     entry = document.entries[node]
     is_needed = any(node in row for rows in (document.owners, document.goal) for row in rows) or any(
         node in (move.taker, move.giver) for move in document.moves.values()
@@ -219,7 +224,7 @@ def gone(document: Document, node: NodeIndex) -> Document:
 
 
 def opened(document: Document, keyspace: Keyspace) -> Document:
-    """Add a keyspace, or give one other settings."""
+    """Add a keyspace or change its settings."""
     if keyspace in document.keyspaces:
         return document
     others = [each for each in document.keyspaces if each.name != keyspace.name]
@@ -270,7 +275,7 @@ def _refuse_witness(member: Member) -> None:
 
 
 def _towards(document: Document, entries: tuple[Entry, ...]) -> Document:
-    """Return the next document with ``entries`` and the goal that follows from them."""
+    """Return the next document with ``entries`` and the target placement that follows from them."""
     return replace(document.next(), entries=entries, goal=_goal(document, entries))
 
 

@@ -1,10 +1,10 @@
-"""The topology document: all that the members agree on about themselves, numbered by epochs from 1.
+"""The topology document: the cluster's agreed membership and placement, versioned by epochs that start at 1.
 
-Epoch 1 follows from the configuration and is written nowhere. Each later one is decided by a majority (``voters``) and
-kept by every node. It is text in JSON, with a check sum, on the disk and between nodes alike.
+Epoch 1 is derived from the configuration and is not stored. A majority of ``voters`` decides each later document, and
+every node stores it. The encoding is JSON with a checksum, both on disk and between nodes.
 
-A *move* carries one replica of a partition from its last owner to another node, as one would carry a disk: no quorum
-changes. It stays in ``moves`` until the taker has everything.
+A *move* transfers one replica of a partition from its previous owner to another node, as if the disk were carried
+there, so no quorum changes size. The move stays in ``moves`` until the target node has all the data.
 """
 
 from __future__ import annotations
@@ -25,13 +25,19 @@ FORMAT_WITH_FEATURES = 2
 """The format of a document that has ``features``. Versions that would ignore that field reject this format."""
 FIRST_EPOCH = Epoch(1)
 KEYSPACE_SETTINGS = ("name", "mode", "r", "w", "availability", "conflicts")
-"""The settings that a document has for every keyspace. Those of features are added where they are used."""
+"""The settings that are stored for every keyspace. Settings that belong to features are added only if used."""
 Rows = tuple[tuple[NodeIndex, ...], ...]
-"""By partition, its replicas in preference order."""
+"""The short ids of each partition's replicas, in preference order."""
 
 
 class Move(NamedTuple):
-    """A replica that ``taker`` owns since ``epoch`` and does not have whole yet; ``giver`` has it, if anybody has."""
+    """A replica move in progress.
+
+    Attributes:
+        taker: The target node, which owns the replica but does not have all its data yet.
+        giver: The source node, or None if there is none.
+        epoch: The epoch in which the target became the owner.
+    """
 
     taker: NodeIndex
     giver: NodeIndex | None
@@ -40,10 +46,13 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Entry:
-    """A member, and what the cluster has decided about it.
+    """A member and its status in the cluster. Its short id is never reused.
 
-    ``voter`` names what its data directory remembers of decisions: the votes of one that comes with another name count
-    only where all voters gave theirs. ``is_leaving`` and ``is_gone`` follow each other. An id is never given again.
+    Attributes:
+        voter: The name of the Paxos acceptor state in the member's data directory. A vote under a different name does
+            not count towards a majority. See :meth:`Document.is_decided_by`.
+        is_leaving: The member is being decommissioned.
+        is_gone: The member has been removed.
     """
 
     member: Member
@@ -54,11 +63,15 @@ class Entry:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Document:
-    """One epoch's topology.
+    """The topology of one epoch.
 
-    An entry's position is the member's short id. ``goal`` is what moves lead to: who is in a row there and not in that
-    of ``owners`` copies the partition and then takes it over. Nobody counts as a replica for requests under an epoch
-    before ``least``. ``founders`` are the first members as they were configured then.
+    Attributes:
+        entries: The current and former members. An entry's position is the member's short id.
+        founders: The initial members, as they were configured when the cluster was created.
+        owners: The current placement.
+        goal: The target placement. A node that is in a partition's row here but not in ``owners`` copies the partition
+            and then takes it over.
+        least: The oldest valid epoch. No replica counts towards the quorum of a request with an earlier epoch.
     """
 
     epoch: Epoch
@@ -70,28 +83,28 @@ class Document:
     moves: Mapping[int, Move] = field(default_factory=dict[int, Move])
     least: Epoch = FIRST_EPOCH
     grown: Epoch = FIRST_EPOCH
-    """When partitions last got one more replica than before."""
+    """The last epoch in which the number of replicas of a partition increased."""
     keyspaces: tuple[Keyspace, ...] = ()
-    """Those that were added or changed since the cluster was made; the others are in each node's configuration."""
+    """The keyspaces that were added or changed after the cluster was created. The others are in the configuration."""
     raft_groups: int | None = None
-    """How many Raft groups the partitions share; None: each has its own."""
+    """The number of Raft groups that the partitions share. None means one group per partition."""
     features: tuple[str, ...] = ()
     """The features that every member must support. None is ever removed, because stored data may depend on it."""
 
     def living(self) -> list[NodeIndex]:
-        """Return the members that have not gone."""
+        """Return the members that have not been removed."""
         return [NodeIndex(i) for i, entry in enumerate(self.entries) if not entry.is_gone]
 
     def named(self, name: str) -> NodeIndex | None:
-        """Return the living member of this name."""
+        """Return the current member with this name, or None."""
         return next((node for node in self.living() if self.entries[node].member.name == name), None)
 
     def voters(self) -> list[NodeIndex]:
-        """Return who decides the next document.
+        """Return the Paxos acceptors for the next document.
 
-        These are the owners of partitions, as a new node might never start, and witnesses; of an even number all but
-        the last owner, who would only be one more to wait for. The first change needs all members: earlier versions
-        know no documents.
+        The acceptors are the witnesses and the owners of partitions. Other members are excluded, because a new node
+        might never start. If their number is even, the last owner is left out, since it would only enlarge the
+        majority. The first change needs all members, because earlier versions do not support topology documents.
         """
         if self.epoch == 1:
             return self.living()
@@ -105,7 +118,7 @@ class Document:
         return voters
 
     def _by_copies(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
-        """Give each data centre votes by its copies, however many nodes it has: so its loss leaves a majority."""
+        """Choose acceptors in proportion to each data centre's replicas, not nodes, so a majority survives its loss."""
         sites = {dc: [node for node in owners if self.entries[node].member.dc == dc] for dc in replicas}
         times = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
         chosen = sorted((nodes[: times * replicas[dc]] for dc, nodes in sites.items()), key=len)
@@ -114,12 +127,15 @@ class Document:
     def is_decided_by(
         self, answers: Mapping[NodeIndex, str], after: Document | None, unable: Collection[NodeIndex] = ()
     ) -> bool:
-        """Say whether the members that answered, each with its ``voter`` name, are enough to decide ``after``.
+        """Return whether the acceptors in ``answers``, each with its ``voter`` name, form a quorum for ``after``.
 
-        Where too few are known by their memories all must answer, but for one that ``after`` gives up or replaces: of
-        three or more, two such sets still have a member in common. The first change, before which nobody is known, may
-        do that to any minority. That minority may include voters that are ``unable`` to write their vote, because their
-        refusal shows that their version knows topology documents.
+        A majority of acceptors with their registered voter names is a quorum. Otherwise all acceptors must respond,
+        except for one that ``after`` force-removes or replaces. With three or more acceptors, any two such quorums
+        still intersect.
+
+        No voter names are registered before the first change, which may force-remove or replace any minority. That
+        minority may also include acceptors that are ``unable`` to write their vote, because their rejection shows that
+        their version supports topology documents.
         """
         voters = self.voters()
         sound = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
@@ -135,15 +151,15 @@ class Document:
         )
 
     def next(self) -> Document:
-        """Return the following document, in which all is as it was."""
+        """Return an identical document with the next epoch."""
         return replace(self, epoch=Epoch(self.epoch + 1))
 
     def with_entry(self, node: NodeIndex, entry: Entry) -> tuple[Entry, ...]:
-        """Return the entries with another one for ``node``."""
+        """Return the entries with that of ``node`` replaced by ``entry``."""
         return (*self.entries[:node], entry, *self.entries[node + 1 :])
 
     def encode(self) -> bytes:
-        """Encode for the disk and for other nodes."""
+        """Encode the document for storage and for other nodes."""
         fields = {
             "format": FORMAT_WITH_FEATURES if self.features else FORMAT,
             "epoch": self.epoch,
@@ -171,10 +187,10 @@ class Document:
 
 
 def decode_document(data: bytes) -> Document:
-    """Decode what :meth:`Document.encode` made.
+    """Decode the output of :meth:`Document.encode`.
 
     Raises:
-        ValueError: it is damaged, or has a format, feature or keyspace setting of a later version.
+        ValueError: The data is corrupt, or has a format, feature or keyspace setting of a later version.
     """
     try:
         fields = cast("dict[str, object]", json.loads(data))

@@ -1,6 +1,6 @@
 """The safety check of a force-removal: the remaining members must have every acknowledged write.
 
-A link does not show what a member has, because its data directory may be empty or restored. The proposer therefore asks
+A link does not prove that a member has data: its data directory may be empty or restored. The proposer therefore asks
 the members for a report on their replicas, and checks the reports against the document that the removal changes.
 """
 
@@ -23,7 +23,7 @@ QUERY, REPORT = 0x36, 0x37
 _POLL_SECONDS = 0.25
 _VALID_SECONDS = 1.5
 _PATIENCE_SECONDS = 2.0
-"""How long a removal waits for reports, and for replicas that are about to catch up, before it is refused."""
+"""How long a removal waits for reports, and for replicas that are about to catch up, before it is rejected."""
 
 
 class Report(NamedTuple):
@@ -44,7 +44,7 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
     """Return the query's id and the report.
 
     Raises:
-        ValueError, KeyError, TypeError: the frame is malformed.
+        ValueError, KeyError, TypeError: The frame is malformed.
     """
     fields = json.loads(frame[1:])
     groups = {int(number): ReplicaState(*map(int, state)) for number, *state in fields["groups"]}
@@ -104,8 +104,8 @@ class ForceRemoval:
         """Return the document without the members, or None while it is too early to decide.
 
         Raises:
-            BadRequest: the removal is invalid, or acknowledged writes may be lost.
-            NoQuorum: writes may be lost, and too few members are reachable to decide anything.
+            BadRequest: The removal is invalid, or acknowledged writes may be lost.
+            NoQuorum: Writes may be lost, and too few members are reachable to decide anything.
         """
         after = self._remove(document)
         if after is document:

@@ -1,4 +1,4 @@
-"""A node as the others know it."""
+"""The description of a cluster member that all nodes share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.core.placement.table import PlacedNode
 class Member(PlacedNode):
     """One node of the cluster and the addresses at which it can be reached.
 
-    A ``witness`` holds no data: it votes in the Raft groups of CP keyspaces, and on changes of the members.
+    A ``witness`` holds no data. It only votes in the Raft groups of CP keyspaces and on membership changes.
     """
 
     client: str

@@ -1,8 +1,12 @@
-"""A node's part in who is a member: it learns documents, tells them, and says when it has taken or given its share.
+"""A node's membership protocol: it learns and announces topology documents, and reports its rebalancing progress.
 
-Whatever a node has to do for a change follows from the newest document and from what it holds, so it goes on after any
-interruption. Its own wishes: to be known by the memory that its votes come from, to own what it has copied, to end
-moves that it has finished, and to be gone when it was leaving and holds nothing.
+The node derives its remaining work from the newest document and the data that it holds, so a change resumes after any
+interruption. The node proposes these changes itself:
+
+- It registers the voter name of its acceptor state.
+- It takes ownership of the partitions that it has copied.
+- It finishes the moves for which it has all data.
+- It leaves the cluster when it is being decommissioned and holds no more data.
 """
 
 from __future__ import annotations
@@ -40,21 +44,23 @@ from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError,
 from kvbus.ports.mode import Mode
 
 KNOWN = 0x31
-"""The kind of a frame that says which document its sender has."""
+"""The kind of the frame that reports the epoch of its sender's document."""
 KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT))
-"""How peer frames begin that are about the topology."""
+"""The first bytes of the peer frames that concern the topology."""
 _TELL_AGAIN_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
 _RETRY_AFTER_MS = 1000
 _GATHER_SECONDS = 30.0
-"""So long a move waits for others to get as far: each document holds all members up for some syncs."""
+"""How long a move waits to be batched with others, because each document stalls all members for several fsyncs."""
 
 
 class Membership:
-    """Keeps ``topology`` at the newest document; ``save`` writes down what a node must never forget.
+    """Keeps ``topology`` up to date with the newest document.
 
-    ``has_joined`` says that the node got its first document from a member, and not from its configuration.
+    Args:
+        save: A function that persists the Paxos state.
+        has_joined: The node received its first document from a member and did not derive it from its configuration.
     """
 
     def __init__(
@@ -79,7 +85,7 @@ class Membership:
         self._wishes = wishes
         self._metrics = metrics
         self._paxos = Paxos(me, kept, save, rng)
-        # Which document each peer is known to have.
+        # The epoch of the document that each peer is known to have.
         self._told: dict[NodeIndex, int] = {}
         self._tell_at = 0.0
         # The epoch of the newest document that this node has sent to all members.
@@ -91,13 +97,13 @@ class Membership:
         self._own_wish = False
         self._progress_at = inf
         self._pace = Pace()
-        # When a step is wanted whatever arrives.
+        # The time at which a step is needed even if no input arrives.
         self.due = inf
-        # Whether clients are sent to other nodes, as this one is about to be gone.
+        # Whether clients are rejected and must use other nodes, because this node is about to leave.
         self.is_closed = False
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Take what is about the topology out of the tick; ``tick.is_renewed`` says whether there is a newer one."""
+        """Consume the tick's topology frames, and set ``tick.is_renewed`` if a newer topology was adopted."""
         send = partial(self._send, out)
         for peer, frame in tick.frames:
             if frame[:1] in KINDS:
@@ -128,7 +134,7 @@ class Membership:
         self._asked.clear()
 
     def _answer_preview(self, call: Call, wish: Callable[[Document], Document | None], out: Effects) -> bool:
-        """Reply with what a change would move, and return False if that cannot be said yet."""
+        """Reply with the moves that a change would cause. Return False if they cannot be determined yet."""
         try:
             after = wish(self._paxos.kept.document)
         except ClientError as error:
@@ -142,10 +148,10 @@ class Membership:
         return True
 
     def ask(self, call: Call, fields: Mapping[str, object], now: float) -> None:
-        """Take a client's wish to change the members; it is answered when it holds or cannot be.
+        """Queue a client's request for a topology change. The reply is sent when the change takes effect or fails.
 
         Raises:
-            ClientError: it is none that can be fulfilled.
+            ClientError: The request is invalid or unsupported, or too many changes are waiting.
         """
         wish = self._wishes.read(call.op, fields)
         if call.op != "admin.keyspace" and (
@@ -180,7 +186,8 @@ class Membership:
             self._previews.append((call, apply))
             return
         self._paxos.changes.append(Change(apply, partial(self._done, call), deadline))
-        # This node's own wish has no deadline, and may wait for the very member that is to be given up.
+        # This node's own proposal goes last. It has no deadline and may be waiting for the member that is to be
+        # force-removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
 
     def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
@@ -251,7 +258,7 @@ class Membership:
             self._links.left()
 
     def _look(self, now: float, out: Effects) -> None:
-        """Wish for what this node is ready for, and tell those again who may not have heard."""
+        """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
         document = self._paxos.kept.document
         if document.epoch == 1 and not self._has_joined:
             # A node that joined under the first document registers itself, as it stores only later documents.
@@ -287,21 +294,21 @@ class Membership:
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
             if changes.gone(document, me) is document:
                 return None
-            # Its links end with its membership, and with them all that it has asked of others for its clients.
+            # The node's links close when it leaves, which would abort the requests that it has in flight for clients.
             self.is_closed = True
             if not any(mode.pending() for mode in modes):
                 return partial(changes.gone, node=me)
         return None
 
     def stats(self) -> dict[str, int]:
-        """Return how far this node is with what it is to own."""
+        """Return this node's rebalancing progress."""
         return {
             "copied_replicas": len(self._copied(self._topology.state)),
             "copying_seconds_left": self._pace.seconds_left,
         }
 
     def _copied(self, document: Document) -> list[int]:
-        """Return the partitions that this node has copied and is yet to take over."""
+        """Return the partitions that this node has copied but does not own yet."""
         wanted = changes.wanted(document, self._me)
         return [partition for partition in wanted if all(mode.has_copied(partition) for mode in self._modes.values())]
 

@@ -1,22 +1,23 @@
-"""Decides each topology document: Paxos, one instance an epoch, by the voters that the document before it names.
+"""Single-decree Paxos for topology documents, with one instance per epoch.
 
-No leader, no heartbeats: nothing is sent while nothing changes. Whoever wants a change proposes it, and proposes it
-anew on top of whatever was decided meanwhile, until there is nothing left to change.
+The previous document determines the acceptors (``voters``). There is no leader and there are no heartbeats, so no
+messages are sent while nothing changes. A node that wants a change proposes it. If a different value is chosen, the
+node proposes its change again on top of the new document, until the change is in effect.
 
-==========  ==================================================================================================
-phase       ends when
-==========  ==================================================================================================
-idle        a change is waiting
-preparing   enough voters have promised to take no lower ballot; then the highest one's document that any of them
-            had accepted is proposed, or else the change
-accepting   enough voters have accepted it: it is decided, and everybody is told
-==========  ==================================================================================================
+=======  =====================================================================================================
+phase    ends when
+=======  =====================================================================================================
+idle     A change is waiting.
+prepare  A quorum has promised to reject lower ballots. The proposer then proposes the accepted value with the
+         highest ballot in those promises, or its own change if there is none.
+accept   A quorum has accepted the value. The document is chosen and is announced to all members.
+=======  =====================================================================================================
 
-A change that seems to be in effect already goes through the preparing phase too, because the proposer's document may
-be out of date.
+A change that seems to be in effect already also goes through the prepare phase, because the proposer's document may be
+out of date.
 
-Refused by a higher ballot, or without enough answers for a second, a proposer waits a random moment and begins again.
-A voter that cannot write to its disk does not vote, and the round continues without it.
+A proposer that is preempted by a higher ballot retries after a random backoff. A proposer without a quorum retries
+after one second. An acceptor that cannot write to its disk does not vote, and the round continues without it.
 Source: Lamport, Paxos Made Simple (2001).
 """
 
@@ -35,24 +36,24 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
 DOCUMENT = 0x30
-"""The kind of a frame that tells of a decided document."""
+"""The kind of the frame that announces a chosen document."""
 PREPARE, PROMISE, ACCEPT, ACCEPTED = range(0x32, 0x36)
 _IDLE = 0
 _ANSWER_SECONDS = 1.0
 _PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE = 5
-"""Doubled so many times at most, while proposers stand in each other's way."""
+"""The maximum number of times that the backoff doubles while proposers preempt each other."""
 
 Ballot = tuple[int, int]
-"""A proposer's count and its short id; the higher one wins."""
+"""A proposal number, which consists of a counter and the proposer's short id."""
 NO_BALLOT: Ballot = (0, 0)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Kept:
-    """What a node must never forget: the newest document, and its votes on the next.
+    """A node's durable Paxos state: the newest chosen document and the acceptor state for the next epoch.
 
-    ``voter`` names this memory: a directory that lost it begins another one.
+    ``voter`` is the name of this state. A data directory that has lost the state starts again under a new name.
     """
 
     document: Document
@@ -63,11 +64,12 @@ class Kept:
 
 
 class Change(NamedTuple):
-    """A wish: ``apply`` returns the next document, or the one it was given once nothing is left to change.
+    """A requested topology change.
 
-    ``apply`` returns None while it cannot decide yet. Later changes wait behind it.
-
-    ``done`` is called once, with the document in which it holds or with what stands against it.
+    Attributes:
+        apply: Returns the next document, or its argument if the change is already in effect. It returns None while it
+            cannot decide yet, and later changes then wait.
+        done: Is called once, with the document in which the change is in effect or with the error that prevented it.
     """
 
     apply: Callable[[Document], Document | None]
@@ -79,11 +81,11 @@ Send = Callable[[NodeIndex, bytes], object]
 
 
 class Paxos:
-    """One node's part: it votes, proposes its own ``changes``, and learns.
+    """One node's Paxos roles: acceptor, learner, and proposer of its own ``changes``.
 
-    ``save`` writes ``kept`` to disk and returns False if it cannot. A vote is sent only after it is written. A decided
-    document is learned even if it cannot be written, so that the node can still propose and announce changes.
-    ``saved`` is the newest document on disk. The rest of the node acts only on that one, since it survives a restart.
+    ``save`` writes ``kept`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
+    document is learned even if it cannot be written, so that the node can still propose and announce changes. ``saved``
+    is the newest document on disk. The rest of the node acts only on that document, since it survives a restart.
     """
 
     def __init__(self, me: NodeIndex, kept: Kept, save: Callable[[Kept], bool], rng: Random) -> None:
@@ -106,14 +108,14 @@ class Paxos:
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
         self._proposed_under = 0
-        # What this node says to itself.
+        # The messages that this node has sent to itself.
         self._own: deque[bytes] = deque()
 
     def take(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
-        """Take another node's message.
+        """Handle a Paxos message from another node.
 
         Raises:
-            PeerProtocolError: it is none.
+            PeerProtocolError: The message is malformed.
         """
         try:
             self._take(sender, frame, now, send)
@@ -135,7 +137,7 @@ class Paxos:
             self._keep(self.kept)
 
     def proceed(self, now: float, send: Send) -> float:
-        """Begin what is due; return when to come again at the latest."""
+        """Time out expired changes, start a round if one is due, and return the latest time for the next call."""
         for change in [each for each in self.changes if now >= each.deadline]:
             self.changes.remove(change)
             change.done(self._why_not(change))
@@ -185,7 +187,7 @@ class Paxos:
         if fields["given"]:
             self._answers[sender] = str(fields["voter"])
         elif promised > self._ballot:
-            # The next ballot is to be above the one that stood in the way.
+            # The next ballot must be higher than the one that preempted this round.
             self._ballot = max(self._ballot, (promised[0], self._me))
             self._phase, self._refusals = _IDLE, min(self._refusals + 1, _LONGEST_PAUSE)
             self._again_at = now + self._rng.uniform(0.1, 1) * _PAUSE_SECONDS * 2**self._refusals
@@ -216,9 +218,11 @@ class Paxos:
         self._ask(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
     def _wanted(self) -> Document | None:
-        """Return the document that the first open change leads to, and end changes that are invalid or in effect.
+        """Return the document that the first pending change produces.
 
-        The result is the current document if the voters have yet to confirm that the change is in effect.
+        Complete changes that are invalid or in effect.
+
+        The result is the current document if the acceptors have yet to confirm that the change is in effect.
         """
         while self.changes:
             change, document = self.changes[0], self.kept.document
@@ -237,13 +241,13 @@ class Paxos:
         return None
 
     def _needs_confirmation(self, change: Change) -> bool:
-        """Say whether a client's change may seem to be in effect only because this node missed a newer document."""
+        """Return whether a client's change may seem to be in effect only because this node missed a newer document."""
         # The first change needs the vote of every member that can write, so one that has not voted has missed nothing.
         is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
         return change.deadline < inf and change is not self._proposed_for and not is_unchanged
 
     def _with_voters(self, after: Document | None) -> Document | None:
-        """Have the first change name the memories of those who answer, so that the next one needs no more all."""
+        """Register the responders' voter names in the first change, so that later changes need only a majority."""
         if after is None or after is self.kept.document or self.kept.document.epoch > FIRST_EPOCH:
             return after
         named = enumerate(after.entries)
@@ -278,7 +282,7 @@ class Paxos:
         self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
         for node in self.kept.document.voters():
             if kind == PREPARE and node != self._me:
-                # It votes on what follows the document that it has.
+                # An acceptor votes only on the epoch after its own document, so it needs the current one first.
                 send(node, telling(self.kept.document))
             self._say(kind, node, {"ballot": self._ballot, **fields}, send)
 
@@ -297,7 +301,7 @@ class Paxos:
 
 
 def telling(document: Document) -> bytes:
-    """Return the frame that tells others of a decided document."""
+    """Return the frame that announces a chosen document."""
     return bytes([DOCUMENT]) + document.encode()
 
 

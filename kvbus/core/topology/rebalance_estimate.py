@@ -1,4 +1,4 @@
-"""How long a node will take to copy what it is to own, if it goes on as it has so far."""
+"""An estimate of the time that a node needs to copy its remaining partitions, at its average rate so far."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from math import ceil
 
 
 class Pace:
-    """``seconds_left`` is 0 where nothing is to be copied, or nothing has been yet."""
+    """The estimate. ``seconds_left`` is 0 if no partition remains or none has been copied yet."""
 
     def __init__(self) -> None:
         self.seconds_left = 0
@@ -14,7 +14,7 @@ class Pace:
         self._copied = self._left = 0
 
     def note(self, left: int, now: float) -> None:
-        """Take how many partitions are yet to be copied."""
+        """Update the estimate with the number of partitions that are ``left`` to copy."""
         if not self._left:
             self._began_at, self._copied = now, 0
         self._copied += max(0, self._left - left)

@@ -1,4 +1,4 @@
-"""The epoch-numbered document of who owns what, and the look-up tables made from it."""
+"""The lookup tables that are built from a topology document."""
 
 from __future__ import annotations
 
@@ -19,17 +19,24 @@ from kvbus.core.types import Epoch, NodeIndex
 
 
 class Topology:
-    """Members, partitions and owners at one epoch: the look-up tables made from a document.
+    """The members, partitions and owners of one epoch, as lookup tables.
 
-    A node has one for its life, renewed between two turns: whoever keeps it reads it at each use. A member's position
-    in ``members`` is its short id; those who left keep theirs. ``living`` has the members that have not left, as bits.
-    ``owners[partition]`` lists the replicas' short ids in preference order; ``group_of[partition]`` names its
-    :class:`ReplicaSet` in ``groups``, so that operations of different partitions with the same replicas can share a
-    batch.
+    A node has one instance for its lifetime and updates it in place. Code that keeps a reference must therefore read
+    the attributes at each use and not cache them.
 
-    In CP keyspaces a run of partitions shares one Raft group, which is called by the run's first partition:
-    ``raft_group_of[partition]``. Its replicas are those of that partition, in the order of ``raft_owners[partition]``:
-    the first ones lead, those in ``leader_dc`` before all others. ``raft_voters`` has the witnesses behind them.
+    In CP keyspaces, a contiguous range of partitions shares one Raft group. The group is named after the first
+    partition in the range and runs on the owners of that partition.
+
+    Attributes:
+        members: The current and former members. A member's position is its short id.
+        living: A bit mask of the members that have not been removed.
+        owners: The short ids of each partition's replicas, in preference order.
+        group_of: The index in ``groups`` of each partition's :class:`ReplicaSet`. Operations on different partitions
+            with the same replicas can share a batch.
+        raft_group_of: The Raft group of each partition.
+        raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
+            precede all others.
+        raft_voters: The rows of ``raft_owners``, each followed by the witnesses.
     """
 
     def __init__(
@@ -75,9 +82,9 @@ class Topology:
         raft_groups: int | None = None,
         leader_dc: str = "",
     ) -> Topology:
-        """Build epoch 1 from the initial members; the short id is the index by sorted name.
+        """Build epoch 1 from the initial members, whose short ids are their indexes by sorted name.
 
-        Without ``raft_groups`` each partition has a Raft group of its own.
+        Without ``raft_groups``, each partition has its own Raft group.
         """
         ordered = sorted(members, key=lambda member: member.name)
         holders = [member for member in ordered if not member.witness]
@@ -97,9 +104,9 @@ class Topology:
         return self.raft_owners if keyspace.mode == "cp" else self.owners
 
     def _in_leading_order(self) -> tuple[tuple[NodeIndex, ...], ...]:
-        """Return each partition's Raft replicas: the first ones of the groups, too, are spread over the nodes.
+        """Return each partition's Raft replicas, ordered so that the preferred leaders are balanced across the nodes.
 
-        Those are nodes of the data centre that is to lead, where it has any.
+        The preferred leader is in ``leader_dc`` if the group has a replica there.
         """
         if self._run == 1 and not self.leader_dc:
             return self.owners
@@ -113,14 +120,14 @@ class Topology:
         return tuple(found[partition // self._run] for partition in range(self.partitions))
 
     def renew(self, state: Document) -> None:
-        """Take over a document, in place."""
+        """Rebuild the tables in place from the document ``state``."""
         self.state = state
         self.epoch = state.epoch
         self.members = tuple(entry.member for entry in state.entries)
         self.owners = state.owners
         self.living = mask_of(state.living())
         self.index.clear()
-        # A name that was given again means the one who has it.
+        # If a name was reused, it refers to the newest member with that name.
         self.index.update({member.name: NodeIndex(i) for i, member in enumerate(self.members)})
         self.groups: list[ReplicaSet] = []
         self.group_of: list[int] = []
@@ -156,7 +163,7 @@ class Topology:
         node_ids: Mapping[str, str],
         client_domain: str = "",
     ) -> dict[str, object]:
-        """Return the reply to ``topology``: ``status`` by the asked node's links, ``verdicts`` by gossip.
+        """Return the reply to ``topology``. ``status`` comes from this node's links and ``verdicts`` from gossip.
 
         Source: PROTOCOL.md, "Operations".
         """
@@ -168,7 +175,7 @@ class Topology:
                 {
                     "name": member.name,
                     "node_id": node_ids.get(member.name),
-                    # Nobody is to look for one that has left.
+                    # Clients must not connect to a former member.
                     "client": None
                     if is_wildcard(member.client) or not self.living >> i & 1
                     else in_domain(member.client, client_domain),

@@ -1,7 +1,7 @@
-"""Requests of clients that watch keys: what there is, and then, as soon as there is any, what has changed.
+"""The handler for watch requests, which returns the existing keys first and then long-polls for changes.
 
-A client asks again and again. It gets names only, and reads them where it got them: so it learns the newest state, and
-what it was told late or twice does no harm.
+A client repeats its request in a loop. Replies contain only key names, and the client reads those keys from the same
+node. The client therefore always sees the newest state, and late or duplicate notifications are harmless.
 """
 
 from __future__ import annotations
@@ -36,16 +36,18 @@ _MOVED = "some of these partitions have no copy here; ask for the topology, and 
 _NO_LEADER = "this node knows no leader of some partitions, and may not hear of changes; ask another one"
 _PAGE_KEYS = 1000
 _LOOK_SECONDS = 2.0
-"""So often it is looked whether partitions have a leader; without one at two looks, whoever waits is sent elsewhere."""
+"""The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
 _FORGET_SECONDS = 60.0
-"""After so long without a watching client changes are not noted any more."""
+"""The node stops recording changes after this long without a watch request."""
 
 
 class Watches:
-    """All watching clients of one node.
+    """All watches of one node.
 
-    ``operations`` has those of each mode; ``leaders`` tells which partitions of a keyspace have a leader, None where
-    none need one.
+    Args:
+        operations: The operations that each mode supports.
+        leaders: A function that returns the partitions of a keyspace that have a leader, or None if the keyspace needs
+            no leaders.
     """
 
     def __init__(
@@ -73,15 +75,16 @@ class Watches:
         self._looked_at: int = 0
         self._look_at = 0.0
         self._forget_at = self.due = inf
-        """``due``: when somebody has waited long enough, or is to be looked after."""
+        """``due`` is the time of the next timeout or periodic check."""
 
     def ask(self, request: NodeRequest, lacks_data: bool, now: float, out: Effects) -> list[ScanRequest]:
-        """Answer a request, or have it wait; return the scan that answers it, if one does.
+        """Answer or queue a watch request, or return the scan that will answer it.
 
-        A client that begins gets all keys that a read would find: this node's own copy may be behind.
+        A client's first request is answered by a scan with the guarantees of a read, because the local replica may be
+        stale.
 
         Raises:
-            ClientError: The request is invalid, this node cannot serve it, or too many watches wait.
+            ClientError: The request is invalid, this node cannot serve it, or too many watches are waiting.
         """
         fields = request.fields
         keyspace = self._keyspaces.get(cast("str", fields.get("ks", DEFAULT_KEYSPACE)))
@@ -120,7 +123,7 @@ class Watches:
         return []
 
     def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
-        """Answer those for whom there is something, or who have waited for long."""
+        """Answer the watches that have changes or have timed out, and fail those that this node cannot serve."""
         if not self._waiting and self._forget_at == inf:
             return
         waiting = self._waiting
@@ -151,7 +154,7 @@ class Watches:
             out.wake(self.due)
 
     def _refusal(self, is_stopping: bool) -> ClientError | None:
-        """Return why this node does not learn of all changes, if it does not."""
+        """Return an error if this node may miss changes, and None otherwise."""
         if is_stopping:
             return ShuttingDown("the node is stopping, or the others do not take it in; ask another one")
         if self._engine.read_only:
@@ -184,7 +187,7 @@ class Watches:
             self._waiting.remove(watch)
 
     def _answer(self, watch: Watch, now: float, out: Effects) -> bool:
-        """Answer a watch if it is time to; say whether it was."""
+        """Answer a watch if it has changes, has lost its position or has timed out. Return whether it was answered."""
         found = self._changes.since(watch.number, watch.heads, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS)
         if found is not None and not found[0] and now < watch.until:
             watch.number = found[1]
@@ -199,7 +202,7 @@ class Watches:
         return True
 
     def _partitions(self, keyspace: Keyspace, asked: object) -> Sequence[int]:
-        """Return the partitions that are watched here: those that were asked for, or else all whose copies are here."""
+        """Return the partitions to watch, which are the requested ones or, by default, all with a local replica."""
         here = self._here(keyspace)
         wanted = here if asked is None else {*cast("list[int]", asked)}
         if not wanted:
@@ -224,7 +227,7 @@ class Watches:
         return pack(">QQ", self._incarnation, number)
 
     def _number(self, position: bytes) -> int:
-        """Return the change after which a client goes on; one that is none of this process's is not known here."""
+        """Return the sequence number in ``position``, or -1 if another process issued the position."""
         if len(position) != 16:
             raise BadRequest("position must be the bytes of an earlier reply")
         is_own = position[:8] == self._position(0)[:8]

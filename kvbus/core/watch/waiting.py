@@ -47,7 +47,7 @@ class EngineHeads:
 class Watch:
     """A request for the changes after change ``number``. It times out at ``until`` (monotonic seconds).
 
-    ``id`` increases in the order of arrival. ``is_led`` says whether its partitions had leaders at the last check.
+    ``id`` increases in the order of arrival. ``is_led`` is True if its partitions had leaders at the last check.
     """
 
     id: int
@@ -77,10 +77,10 @@ class WaitingWatches:
         return len(self._by_id)
 
     def add(self, watch: Watch) -> None:
-        """Let a watch wait.
+        """Add a waiting watch.
 
         Raises:
-            Overloaded: Its client or the node has reached the limit.
+            Overloaded: The client or the node has reached its limit of watches.
         """
         client = watch.call.origin[0]
         if len(self._by_client.get(client, ())) >= _MAX_WATCHES_PER_CLIENT:
