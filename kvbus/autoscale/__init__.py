@@ -1,1 +1,1 @@
-"""``kvbus autoscale``: add nodes while a cluster has much to do, and have them leave when it has not."""
+"""The autoscaler (``kvbus autoscale``), which adds nodes when load is high and removes them when it is low."""

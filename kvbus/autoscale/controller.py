@@ -1,8 +1,8 @@
-"""Look, decide, and take one step at a time.
+"""The autoscaler's control loop: observe the cluster, decide, and add or remove one node at a time.
 
-What is to be done follows from what the cluster and the provider say, so a controller that was killed at any moment is
-followed by another one, here or elsewhere. Only how long something has been so is known to nobody else: a new one waits
-anew.
+Every action is derived from the state that the cluster and the provider report. A controller can therefore be killed at
+any moment and replaced by another one, on any machine. Only the time for which a condition has held is lost, so a new
+controller restarts its waiting periods.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ from kvbus.errors import KvbusError
 
 _ASK_AGAIN_SECONDS = 120.0
 _LINGER_SECONDS = 35.0
-"""How long a node that has left goes on: clients look every 30 s who the members are, and it sends them to others."""
+"""How long a decommissioned node keeps running to redirect clients, which refresh the topology every 30 s."""
 
 
 class Cluster(Protocol):
-    """What is asked and told: :class:`kvbus.autoscale.view.Watch`."""
+    """The cluster operations that the controller needs. :class:`kvbus.autoscale.view.ClusterMonitor`
+    implements them.
+    """
 
     def look(self) -> View:
-        """Return how it is."""
+        """Return the cluster's current state."""
         ...
 
     def leave(self, name: str) -> None:
-        """Have a member leave, and do not wait for it."""
+        """Start decommissioning a member, without waiting for it to finish."""
         ...
 
 
 class Controller:
-    """Keeps one cluster at the size that its load wants; ``tell`` takes a line for each thing that it does."""
+    """Keeps one cluster at the size that its load requires. ``tell`` receives one line of text for each action."""
 
     def __init__(
         self,
@@ -58,23 +60,23 @@ class Controller:
         self.cluster_name = ""
         self._history: deque[Sample] = deque()
         self._linger = linger
-        # When each node that has not joined yet was asked for, and when each one was first seen to have left.
+        # When each node that has yet to join was requested, and when each former member was first seen to have left.
         self._asked: dict[str, float] = {}
         self._left: dict[str, float] = {}
 
     @property
     def last(self) -> Sample | None:
-        """What was seen last."""
+        """The most recent sample."""
         return self._history[-1] if self._history else None
 
     def turn(self) -> Decision:
-        """Look once, and do what is due; what fails is told, and tried again in a later turn."""
+        """Run one iteration of the control loop. A failure is returned as a decision and retried in a later one."""
         try:
             view = self._cluster.look()
             self.cluster_name, now = view.cluster, self._clock()
             self._finish(view, now)
             self._remember(view, now)
-            # No cluster has fewer nodes than copies.
+            # A cluster cannot have fewer nodes than its replication factor.
             least = max(self._rules.min, view.copies)
             rules = replace(self._rules, min=least, max=max(self._rules.max, least))
             decision = decide(rules, self._history, now)
@@ -99,7 +101,7 @@ class Controller:
             self._history.popleft()
 
     def _finish(self, view: View, now: float) -> None:
-        """Go on with what was begun, by whomever: end nodes that have left, see that those run that are to join."""
+        """Continue the changes that any controller has begun: remove former members and start pending nodes."""
         if self._is_dry:
             return
         self._left = {name: self._left.get(name, now) for name in self._provider.left(view)}

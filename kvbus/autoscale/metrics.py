@@ -1,4 +1,4 @@
-"""The controller's own metrics for Prometheus: what it sees, and each decision with its cause."""
+"""The autoscaler's Prometheus metrics: its observations, and its decisions by cause."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _STEPS = {1: "out", 0: "none", -1: "in"}
 
 
 class AutoscaleMetrics:
-    """Gauges and a counter in a registry of their own."""
+    """The autoscaler's gauges and decision counter, in a dedicated registry."""
 
     def __init__(self, rules: Rules) -> None:
         self.registry = CollectorRegistry()
@@ -28,7 +28,7 @@ class AutoscaleMetrics:
         )
 
     def note(self, cluster: str, decision: Decision, sample: Sample | None) -> None:
-        """Take a decision and what it was made of."""
+        """Record a decision and the sample on which it was based."""
         self._decisions.labels(cluster, _STEPS[decision.step], decision.cause).inc()
         self._target.labels(cluster).set(self._rules.target)
         if sample is not None:
@@ -38,10 +38,10 @@ class AutoscaleMetrics:
                 self._load.labels(cluster).set(sample.load)
 
     def serve(self, address: str) -> None:
-        """Answer Prometheus at ``HOST:PORT``.
+        """Serve the metrics over HTTP at ``HOST:PORT``.
 
         Raises:
-            ConfigError: the address cannot be had.
+            ConfigError: The address cannot be bound.
         """
         host, _, port = address.rpartition(":")
         try:

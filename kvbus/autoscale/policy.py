@@ -1,8 +1,9 @@
-"""Whether a cluster should have a node more or less: a pure function of what was seen of it of late, and the time.
+"""The scaling policy: a pure function that decides from recent samples and the time whether to add or remove a node.
 
-This is target tracking, as AWS and Kubernetes have it. What all nodes do together, divided by what one is to do, is how
-many are wanted. A step out needs more than there are all the time for ``out_after`` seconds, a step in fewer for
-``in_after``: so a short peak changes nothing, nor does a short calm.
+The policy is target tracking, as in AWS and Kubernetes. The desired number of nodes is the total load divided by the
+target load per node. Scaling out requires this number to exceed the current size continuously for ``out_after``
+seconds. Scaling in requires it to stay below the current size for ``in_after`` seconds. A short spike or lull therefore
+changes nothing.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from dataclasses import dataclass
 from math import ceil
 
 CALM = 0.8
-"""A node leaves only where the others then have at most this share of their target; else it would soon be back."""
+"""A node is removed only if the others would then be at or below this fraction of the target. This avoids flapping."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Rules:
-    """What the user wants: shares from 0 to 1, and seconds."""
+    """The parameters of the policy. Targets are fractions from 0 to 1, and durations are in seconds."""
 
     min: int
     max: int
@@ -29,46 +30,49 @@ class Rules:
 
     @property
     def memory(self) -> float:
-        """For how many seconds a sample matters."""
+        """The number of seconds for which a sample affects decisions."""
         return max(self.out_after, self.in_after, self.pause)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Sample:
-    """What the cluster was at one moment."""
+    """One observation of the cluster."""
 
     at: float
-    """Seconds by a clock that does not jump."""
+    """The time of the observation, in monotonic seconds."""
     nodes: int
-    """Members that hold data and are not leaving."""
+    """The number of members that hold data and are not leaving."""
     load: float | None
-    """Which share of the time since the last sample the nodes' event loops worked; None if that is not known."""
+    """The mean utilisation of the nodes' event loops since the previous sample, or None if it is unknown."""
     disk: float = 0.0
-    """Which share of the room that it could have the fullest node's data take."""
+    """The highest disk utilisation of any node, as a fraction of the space that is available to its data."""
     away: str = ""
-    """Who is suspect or down."""
+    """A description of the members that are suspect or down."""
     change: str = ""
-    """What is under way: a node that joins or leaves, data that move."""
+    """A description of the changes in progress: nodes that are joining or leaving, and rebalancing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """``step`` is 1 for another node, -1 for one less, and 0 for none."""
+    """A scaling decision. ``step`` is 1 to add a node, -1 to remove one, and 0 to do nothing."""
 
     step: int
     cause: str
-    """Why, in a word or two that are always the same."""
+    """A short, fixed label for the reason."""
     reason: str
-    """Why, with names and figures."""
+    """The reason as text for people, with names and figures."""
 
 
 def wanted(rules: Rules, sample: Sample) -> float:
-    """Return how many nodes would have exactly their target to do, or to store; 0 where the load is not known."""
+    """Return the number of nodes at which load or disk usage, whichever needs more, would be exactly on target.
+
+    An unknown load counts as 0.
+    """
     return sample.nodes * max((sample.load or 0.0) / rules.target, sample.disk / rules.disk_target)
 
 
 def decide(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
-    """Return the next step; ``history`` has the samples of the last ``rules.memory`` seconds and more, oldest first."""
+    """Decide the next step. ``history`` holds the samples of at least ``rules.window_seconds``, oldest first."""
     last = history[-1]
     if last.away:
         return Decision(0, "member away", f"{last.away}: nothing changes until all members are up")
@@ -116,7 +120,7 @@ def _figures(rules: Rules, sample: Sample) -> str:
 
 
 def _begin(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
-    """Return since when something has held without a break."""
+    """Return the time since which the condition ``holds`` has been true without interruption."""
     begin = history[-1].at
     for sample in reversed(history):
         if not holds(sample):
@@ -126,5 +130,5 @@ def _begin(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
 
 
 def _changed_at(history: Sequence[Sample]) -> float:
-    """Return when the members changed last; what was before the first sample may have been a change."""
+    """Return when the membership last changed. A change is assumed to have preceded the first sample."""
     return _begin(history, lambda each: not each.change and each.nodes == history[-1].nodes)

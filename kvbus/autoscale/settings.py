@@ -1,4 +1,7 @@
-"""What ``kvbus autoscale`` is told: by options, or by a TOML file with the same names. Source: docs/AUTOSCALING.md."""
+"""The settings of ``kvbus autoscale``, from options or from a TOML file that uses the same names.
+
+Source: docs/AUTOSCALING.md.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
 
 def _seconds(given: object) -> object:
-    """Read ``90s``, ``2m`` or ``1h``; a number alone is in seconds."""
+    """Parse a duration such as ``90s``, ``2m`` or ``1h``. A bare number is in seconds."""
     found = _DURATION.fullmatch(given) if isinstance(given, str) else None
     if isinstance(given, str) and found is None:
         raise ValueError("should be a time such as 90s, 2m or 1h")
@@ -33,14 +36,14 @@ _FOR = {
     "statefulset": ("kubernetes",),
     "namespace": ("kubernetes",),
 }
-"""Which providers a setting is for, if not for all."""
+"""The settings that apply only to some providers, with those providers."""
 
 Seconds = Annotated[float, Field(gt=0, allow_inf_nan=False), BeforeValidator(_seconds)]
 Share = Annotated[float, Field(gt=0, lt=1)]
 
 
 class AutoscaleSettings(Section):
-    """All settings; in the file they may have hyphens, as the options do."""
+    """All autoscaler settings. Names in the file may contain hyphens, as the options do."""
 
     provider: Literal["local", "command", "kubernetes"]
     min: int = Field(default=_USUAL.min, ge=1)
@@ -73,7 +76,7 @@ class AutoscaleSettings(Section):
 
     @property
     def rules(self) -> Rules:
-        """What the policy goes by."""
+        """The parameters for the scaling policy."""
         return Rules(
             min=self.min,
             max=self.max,
@@ -86,10 +89,10 @@ class AutoscaleSettings(Section):
 
 
 def autoscale_settings(file: Mapping[str, object], options: Mapping[str, object]) -> AutoscaleSettings:
-    """Lay the options that were given over the file's settings, and check them all.
+    """Merge the command-line options over the file's settings, and validate the result.
 
     Raises:
-        ConfigError: one is unknown, missing or wrong; the message names it as the option.
+        ConfigError: A setting is unknown, missing or invalid. The message refers to it by its option name.
     """
     given = {name.replace("-", "_"): value for name, value in file.items()}
     given |= {name: value for name, value in options.items() if value is not None}
@@ -97,7 +100,7 @@ def autoscale_settings(file: Mapping[str, object], options: Mapping[str, object]
         return AutoscaleSettings.model_validate(given)
     except ValidationError as error:
         problems = error.errors(include_url=False)
-        # A misspelt name often misses its right one too; the misspelling says more.
+        # A misspelt name often causes a "missing" error too. The misspelling is the more useful one to report.
         first = next((each for each in problems if each["type"] == "extra_forbidden"), problems[0])
         name = "".join(map(str, first["loc"][:1]))
         where = f"{_option(name)}: " if name else ""

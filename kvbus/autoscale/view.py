@@ -1,4 +1,4 @@
-"""What a cluster says of itself: who its members are, what is under way, how busy they are and how full."""
+"""The autoscaler's view of a cluster: its members, changes in progress, load and disk usage."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class Member:
 
     name: str
     client: str | None = None
-    """Its client address, if others can know it."""
+    """The member's client address, if it is known to other nodes."""
     status: str = "up"
-    """What all think of it: ``up``, ``suspect`` or ``down``."""
+    """The member's status according to gossip: ``up``, ``suspect`` or ``down``."""
     node_id: str = ""
     dc: str = ""
     is_leaving: bool = False
@@ -34,19 +34,19 @@ class Member:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class View:
-    """A cluster at one moment."""
+    """A snapshot of a cluster's state."""
 
     cluster: str = "kvbus"
     members: tuple[Member, ...]
-    """All that there ever were, the oldest first."""
+    """All current and former members, oldest first."""
     moving: int = 0
-    """Replicas that are on their way from one node to another."""
+    """The number of replicas that are being moved between nodes."""
     copies: int = 1
-    """How many nodes have a copy of each key."""
+    """The replication factor."""
     dcs: Mapping[str, int] = field(default_factory=dict[str, int])
-    """How many of them lie in each data centre."""
+    """The number of replicas in each data centre."""
     load: float | None = None
-    """How busy its nodes are on average; None unless all that are reached by an address of their own have said so."""
+    """The mean utilisation of the nodes. It is None unless every data node with a known client address responded."""
     disk: float = 0.0
 
     @property
@@ -60,13 +60,13 @@ class View:
         return [member for member in self.living if not (member.is_leaving or member.is_witness)]
 
     def has_left(self, name: str) -> bool:
-        """Say whether a node of this name was a member and is none."""
+        """Return whether a node of this name was a member and no current member has the name."""
         found = [member.is_gone for member in self.members if member.name == name]
         return bool(found) and all(found)
 
 
 def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
-    """Return the members out of a node's reply to ``topology``."""
+    """Parse the members from a node's reply to ``topology``."""
     return tuple(
         Member(
             name=str(entry["name"]),
@@ -83,34 +83,39 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
 
 
 def disk_share(stats: Mapping[str, int]) -> float:
-    """Return which share of the room that a node's data could have they take; others may use the same disk."""
+    """Return a node's data size divided by its data size plus free space. Other programs may share the disk."""
     held = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
     return held / (held + (stats["disk_free_mib"] << 20)) if held and "disk_free_mib" in stats else 0.0
 
 
 class BusyShares:
-    """Which share of the time between two answers a node's event loop worked."""
+    """Computes the utilisation of each node's event loop between two consecutive ``stats`` replies."""
 
     def __init__(self) -> None:
-        # When each node answered last, and how long it had worked by then.
+        # The time of each node's last reply, and its total busy time in that reply.
         self._last: dict[str, tuple[float, int]] = {}
 
     def share(self, node: str, now: float, stats: Mapping[str, int]) -> float | None:
-        """Take an answer; None where it is the first one, or that of an earlier version, which does not say."""
+        """Record a reply and return the utilisation since the previous one.
+
+        The result is None for a node's first reply and for older releases, which do not report their busy time.
+        """
         if "loop_busy_ms_total" not in stats:
             return None
         busy = stats["loop_busy_ms_total"]
         before, was_busy = self._last.get(node, (now, busy))
         self._last[node] = now, busy
-        # A node that was started again counts from 0.
+        # A restarted node counts from 0 again.
         return (busy - was_busy) / (now - before) / 1e3 if now > before and busy >= was_busy else None
 
 
 class Watch:
-    """Asks one cluster again and again, and no other one that has come to its addresses.
+    """Polls one cluster, and rejects any other cluster that later appears at the same addresses.
 
-    ``addresses`` tells where to begin, ``expected`` which node must answer there, where that is known. ``key``: as for
-    :class:`kvbus.client.Client`.
+    Args:
+        addresses: A function that returns the seed addresses.
+        expected: A function that returns the identity of the node at each address, where it is known.
+        key: The credentials file, as for :class:`kvbus.client.Client`.
     """
 
     def __init__(
@@ -128,10 +133,10 @@ class Watch:
         self._busy = BusyShares()
 
     def look(self) -> View:
-        """Ask for the topology, and each member for its figures.
+        """Fetch the topology and the statistics of each member.
 
         Raises:
-            ClientError: no node answers.
+            ClientError: No node responds.
         """
         with self._client() as client:
             self._cluster, topology = str(client.hello()["cluster"]), client.topology()
@@ -157,22 +162,22 @@ class Watch:
         )
 
     def leave(self, name: str) -> None:
-        """Have the others take over what a member holds; it goes when they have.
+        """Start decommissioning a member. It leaves once the other members have taken over its data.
 
         Raises:
-            ClientError: the cluster refuses that, or no node answers.
+            ClientError: The cluster rejects the request, or no node responds.
         """
         with self._client() as client:
             client.admin("leave", {"name": name}, deadline_ms=5 * _DEADLINE_MS)
 
     def _client(self) -> Client:
-        # At an address that the user gave any node of the cluster may answer, also one with a new data directory.
+        # Any node of the cluster may respond at a seed address, including one with a new data directory.
         given = dict.fromkeys(self._addresses(), MemberId(self._cluster))
         expected = {**self._known, **given, **self._expected()}
         return Client(list(expected), deadline_ms=_DEADLINE_MS, expected=expected, key=self._key)
 
     def _ask(self, address: str, member: Member) -> tuple[float | None, float] | None:
-        """Return how busy a member has been since it was asked last, and how full its disk is; None without answer."""
+        """Return a member's utilisation since the last poll and its disk usage, or None if it does not respond."""
         expected = {address: MemberId(name=member.name, node_id=member.node_id)}
         try:
             with Client(

@@ -1,1 +1,1 @@
-"""Clusters on this machine: folders, configurations and node processes."""
+"""Clusters on the local machine: their directories, configuration files and node processes."""

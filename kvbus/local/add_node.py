@@ -1,4 +1,4 @@
-"""Another node for a running cluster on this machine."""
+"""Adding nodes to, and removing them from, a running cluster on the local machine."""
 
 from __future__ import annotations
 
@@ -22,25 +22,26 @@ from kvbus.local.toml_writer import toml_text
 from kvbus.system.shell_quoting import shell_word
 
 _LINGER_SECONDS = 2.0
-"""How long a node that has left goes on refusing requests: so clients hear of it before their connections end."""
+"""How long a decommissioned node keeps rejecting requests, so that clients notice before their connections close."""
 
 
 def start_another(place: ClusterFolder, name: str | None) -> LocalNode:
-    """Start a new node that joins the others, and wait until it is a member.
+    """Start a new node that joins the cluster, and wait until it is a member.
 
-    Others may be started meanwhile: it may be them that the members wait for.
+    The cluster directory is not locked during the wait, because the members may be waiting for other nodes that have
+    yet to be started.
 
     Raises:
-        ConfigError: no node of the cluster runs, the name is taken, or the cluster refuses the node.
+        ConfigError: No node of the cluster is running, the name is in use, or the cluster rejects the node.
     """
-    place.nodes()  # Nothing is made where there is no cluster.
+    place.nodes()  # Fail before the lock creates a directory where there is no cluster.
     with place.changing():
         nodes = place.nodes()
         started = _begun(place, nodes, name)
     try:
         wait_until_ready([started], [], lambda done, total: None)
     except BaseException:
-        # A member goes on, as the others count on it.
+        # A node that has become a member keeps running, because the other members rely on it.
         if newest_document([started.node]) is None:
             _forget(place, started)
         raise
@@ -48,29 +49,29 @@ def start_another(place: ClusterFolder, name: str | None) -> LocalNode:
 
 
 def begin_another(place: ClusterFolder, name: str) -> None:
-    """Start a new node that joins the others by itself, and wait for nothing; raise as :func:`start_another`."""
+    """Start a new node that joins the cluster, without waiting for it. Raise as :func:`add_node_and_wait` does."""
     place.nodes()
     with place.changing():
         _begun(place, place.nodes(), name)
 
 
 def next_name(place: ClusterFolder, had: Collection[str] = ()) -> str:
-    """Return the name of the next new node: none of those in the folder, and none that was ``had`` already."""
+    """Return a name for the next node that is neither used in the cluster directory nor listed in ``had``."""
     return _planned(place, place.nodes(), None, had).name
 
 
 def stop_for_good(place: ClusterFolder, name: str) -> LocalNode:
-    """Stop a node that is no member any more, and take it off the list; its folder stays.
+    """Stop a former member and remove it from ``cluster.json``. Its directory is kept.
 
     Raises:
-        ConfigError: there is no such node.
+        ConfigError: There is no such node.
     """
     node = place.node(name)
     if node.is_running():
         sleep(_LINGER_SECONDS)
     node.stop()
     with place.changing():
-        # The last one of a folder stays on the list, which must not be empty.
+        # The last node stays in the list, which must not be empty.
         place.write([each for each in place.nodes() if each.name != name] or [replace(node, pid=None)])
     return node
 
@@ -93,7 +94,7 @@ def _begun(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> St
 
 
 def _forget(place: ClusterFolder, started: Started) -> None:
-    """End and remove a node that did not become a member, with its folder."""
+    """Kill a node that failed to join, remove it from ``cluster.json`` and delete its directory."""
     started.process.kill()
     started.process.wait()
     with place.changing():
@@ -102,7 +103,7 @@ def _forget(place: ClusterFolder, started: Started) -> None:
 
 
 def _planned(place: ClusterFolder, nodes: list[LocalNode], name: str | None, had: Collection[str] = ()) -> LocalNode:
-    """Return the new node behind all others: a name or port of one that has left is not given again."""
+    """Plan a node that is numbered after all others, so that the names and ports of former members are not reused."""
     taken = {each.name for each in place.folder.iterdir()} if place.folder.is_dir() else set[str]()
     first_port = min(_port(node) for node in nodes)
     number = 1 + max((_port(node) - first_port) // PORTS_A_NODE for node in nodes)
@@ -122,9 +123,10 @@ def _port(node: LocalNode) -> int:
 
 
 def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Iterable[LocalNode]) -> NodeConfig:
-    """Write and return the new node's configuration: that of another one, but with its own name, and whom to ask.
+    """Write and return a new node's configuration.
 
-    ``nodes`` are all of the cluster, also those that are down.
+    The configuration is copied from a running node and gets its own name, ports and join addresses. ``nodes`` lists all
+    nodes of the cluster, including those that are down.
     """
     beside = read_toml(Path(running[0].config))
     dc = _next_dc(nodes)
@@ -142,7 +144,7 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
 
 
 def _next_dc(nodes: Iterable[LocalNode]) -> str | None:
-    """Return the new node's data centre, where ``replicas`` names some."""
+    """Return the data centre for a new node, or None if ``replicas`` is not set per data centre."""
     configs = [load_config(Path(node.config), os.environ) for node in nodes]
     replicas = configs[0].replicas
     if isinstance(replicas, int):

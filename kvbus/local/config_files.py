@@ -19,13 +19,13 @@ from kvbus.system.text_files import decoded
 
 _REPLICAS = 3
 _RAFT_GROUPS = 8
-# A killed node is down, by the word of two others, after some four seconds.
+# With this interval, two other members mark a killed node as down after about four seconds.
 _GOSSIP_SECONDS = 0.5
 KEYS = "keys"
-"""The folder of a local cluster's keys, beside those of its nodes."""
+"""The name of a local cluster's credentials directory, which is next to the nodes' directories."""
 _MADE_HERE = ("node", "listen")
 _DATA_DIR = "data"
-# Of a keyspace that names none.
+# The mode of a keyspace that does not specify one.
 _MODE = "ap"
 
 
@@ -39,16 +39,23 @@ def write_configs(
     secure: bool = False,
     sites: Sites | None = None,
 ) -> None:
-    """Write each node's ``config.toml``, with the settings of the file ``extra`` merged in, and check it.
+    """Write and validate each node's ``config.toml``.
 
-    Settings that a node has already stay; of one that is given anew the newer counts. ``mode`` is that of the default
-    keyspace, and wins over the file. ``insecure`` lets the nodes listen beyond loopback: for those whose network nobody
-    else is in. ``secure`` gives the cluster keys, unless there are some in its folder, and has the nodes use them.
-    ``sites`` says in which data centre each node of a new cluster lies.
+    A node keeps its existing settings, except for those that are given again.
+
+    Args:
+        nodes: The nodes of the cluster.
+        mode: The mode of the default keyspace. It takes precedence over ``extra``.
+        extra: A TOML file whose settings are merged into every configuration.
+        environ: The environment variables that apply during validation.
+        insecure: Whether the nodes may listen on non-loopback addresses without credentials. This is meant for isolated
+            networks.
+        secure: Whether to secure the cluster. Credentials are generated unless its directory already has them.
+        sites: The data centre of each node of a new cluster.
 
     Raises:
-        ConfigError: a setting is wrong, or ``extra`` sets what is made here; all files are as they were.
-        OSError: a file cannot be written; likewise.
+        ConfigError: A setting is invalid, or ``extra`` contains a generated setting. All files are unchanged.
+        OSError: A file cannot be written. All files are unchanged.
     """
     added = {} if extra is None else _added(extra)
     if sites is not None:
@@ -98,7 +105,7 @@ def _write(fresh: Path, text: str) -> None:
     try:
         fresh.write_text(text, encoding="utf-8")
     except OSError as error:
-        # A full disk is told without the file's name.
+        # The error for a full disk contains no file name.
         raise OSError(error.errno, error.strerror, str(fresh)) from error
 
 
@@ -106,15 +113,15 @@ def _check(fresh: Path, environ: Mapping[str, str], source: str) -> None:
     try:
         load_config(fresh, environ)
     except ConfigError as error:
-        # A wrong key came from the file that the caller wrote, not from the one that is made of it.
+        # Name the user's file, which is the source of an invalid setting, rather than the generated file.
         raise ConfigError(str(error).replace(str(fresh), source, 1)) from None
 
 
 def settled(place: ClusterFolder) -> list[LocalNode]:
-    """Return a cluster's nodes, ready to start where its folder is: after a move or in a copy they use the data there.
+    """Return a cluster's nodes, after pointing those of a moved or copied cluster to the data in its new directory.
 
     Raises:
-        ConfigError: there is no cluster; or a copy's node would use the data of the folder that it was copied from.
+        ConfigError: There is no cluster, or a node of a copy would use the data of the original cluster.
     """
     nodes = place.nodes()
     for node, earlier in zip(nodes, place.listed(), strict=True):
@@ -127,7 +134,7 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
     config = Path(node.config)
     if not config.exists():
         return
-    # As it was written, so that all else in the file stays as it is.
+    # Replace the text exactly as it was written, so that the rest of the file is preserved.
     named, own = (toml_text({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
     text = decoded(config.read_bytes())
     if named in text:
@@ -141,7 +148,10 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
 
 
 def _raft_groups(nodes: Sequence[LocalNode]) -> dict[str, object]:
-    """Return the setting of a cluster that is there, which may have none: data keep the groups that they are in."""
+    """Return the ``raft_groups`` setting, which is the default only for a new cluster.
+
+    An existing cluster keeps its value, or its lack of one, because stored data cannot change its Raft group.
+    """
     made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
     had = {"raft_groups": _RAFT_GROUPS} if made is None else _table(read_toml(made), "cluster")
     return {name: value for name, value in had.items() if name == "raft_groups"}
@@ -161,9 +171,10 @@ def _defaults(node: LocalNode, groups: Mapping[str, object], insecure: bool) -> 
 def _addresses(
     node: LocalNode, nodes: Sequence[LocalNode], had: Mapping[str, object], sites: Sites | None
 ) -> dict[str, object]:
-    """Return what follows from the nodes' ports; members stay in the data centres and racks that they were in.
+    """Return the settings that depend on the nodes' ports. Members keep their data centres and racks.
 
-    Where the ports stay, so does whom the file names: the first members, or whom to ask. Others may have come since.
+    If the ports are unchanged, the file also keeps its ``initial_members`` or ``join`` list, because other nodes may
+    have joined since it was written.
     """
     listen = {"client": node.client, "peer": node.peer, "gossip": node.gossip, "http": node.http}
     if _table(had, "listen") == listen:
@@ -186,7 +197,7 @@ def _addresses(
 
 
 def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
-    """Return a table of settings; an empty one where there is none."""
+    """Return a table of settings, or an empty one if it is missing."""
     found = settings.get(name)
     return cast("Mapping[str, object]", found) if isinstance(found, Mapping) else {}
 
@@ -197,7 +208,7 @@ def cluster_name(folder: Path) -> str:
 
 
 def _merged(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str, object]:
-    """Return the sections of both; of a setting that is in both that of ``added`` counts."""
+    """Merge two configurations section by section. A setting in ``added`` takes precedence."""
     merged = dict(base)
     for name, section in added.items():
         mine = _table(base, name)
@@ -211,7 +222,7 @@ def _merged(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str
 
 
 def _merged_keyspaces(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str, object]:
-    """Return the keyspaces of ``added`` with what they had; one whose mode changes begins anew, with other settings."""
+    """Merge the keyspaces of ``added`` with their old settings. A keyspace whose mode changes loses its old ones."""
     merged = dict(added)
     for name, settings in added.items():
         mine = _table(base, name)

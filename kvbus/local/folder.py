@@ -1,7 +1,8 @@
-"""A cluster on this machine: the folder that holds its nodes, and ``cluster.json``, which lists them.
+"""The directory of a local cluster, and the file ``cluster.json``, which lists its nodes.
 
-``D/n1/config.toml``, ``D/n1/data`` and ``D/n1/log`` belong to the node n1. The folder can be moved and copied: where it
-is says which files are its nodes', not the paths in ``cluster.json``, which are for other programs to read.
+In a directory ``D``, the node n1 owns ``D/n1/config.toml``, ``D/n1/data`` and ``D/n1/log``. The directory can be moved
+or copied. Its location determines the nodes' files, and the paths in ``cluster.json`` are only for other programs to
+read.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ PORT_NAMES = ("client", "peer", "gossip", "http")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LocalNode:
-    """One node's entry in ``cluster.json``. ``pid`` is None while it is stopped on purpose."""
+    """One node's entry in ``cluster.json``. ``pid`` is None while the node is deliberately stopped."""
 
     name: str
     client: str
@@ -46,16 +47,16 @@ class LocalNode:
 
     @property
     def folder(self) -> Path:
-        """The node's own folder."""
+        """The node's directory."""
         return Path(self.config).parent
 
     @property
     def log(self) -> Path:
-        """The file that takes what the node says."""
+        """The node's log file."""
         return self.folder / "log"
 
     def member_id(self) -> MemberId:
-        """Return who answers where this node runs, as its data directory says, or without that just its name."""
+        """Return the node's identity from its data directory, or only its name if the identity cannot be read."""
         try:
             identity = json.loads((Path(self.data_dir) / "node.json").read_bytes())
             return MemberId.from_fields(identity["cluster"], identity["name"], identity["node_id"])
@@ -63,31 +64,31 @@ class LocalNode:
             return MemberId(name=self.name)
 
     def is_running(self) -> bool:
-        """Say whether the node's process is alive."""
+        """Return whether the node's process is alive."""
         return is_node(self.pid, self.config)
 
     def is_paused(self) -> bool:
-        """Say whether the node's process was stopped in its tracks."""
+        """Return whether the node's process is suspended by a signal."""
         return self.pid is not None and self.is_running() and is_stopped(self.pid)
 
     def pause(self) -> None:
-        """Stop the node in its tracks, and wait until it stands still."""
+        """Suspend the node with SIGSTOP, and wait until the signal has taken effect."""
         self._signal(signal.SIGSTOP)
         give_up = monotonic() + STOP_SECONDS
         while self.is_running() and not self.is_paused() and monotonic() < give_up:
             sleep(_POLL_SECONDS)
 
     def resume(self) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node."""
         self._signal(signal.SIGCONT)
 
     def request_stop(self) -> None:
-        """Ask the node to finish what it has begun and to end; a paused one must go on for that."""
+        """Ask the node to shut down gracefully. A paused node is resumed so that it can do so."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
 
     def stop(self) -> bool:
-        """Let the node drain, end it after ten seconds if it has not; say whether it ended by itself."""
+        """Stop the node gracefully, and kill it after ten seconds. Return whether it exited without being killed."""
         self.request_stop()
         if self.wait_for_end():
             return True
@@ -95,12 +96,12 @@ class LocalNode:
         return False
 
     def kill(self) -> None:
-        """End the node at once, as a crash would, and wait until it is gone."""
+        """Kill the node with SIGKILL to simulate a crash, and wait until it has exited."""
         self._signal(signal.SIGKILL)
         self.wait_for_end()
 
     def wait_for_end(self) -> bool:
-        """Wait until the node has ended and let go of its ports, at most ten seconds; say whether it has."""
+        """Wait up to ten seconds for the node to exit and release its ports. Return whether it did."""
         give_up = monotonic() + STOP_SECONDS
         while self.is_running() or (self.pid is not None and is_ending(self.pid)):
             if monotonic() >= give_up:
@@ -109,16 +110,18 @@ class LocalNode:
         return True
 
     def _signal(self, number: signal.Signals) -> None:
-        """Signal the process only if it is this node: its number may have been given to another one."""
+        """Signal the process only if it is still this node, because its PID may have been reused."""
         if self.pid is not None and self.is_running():
             send_signal(self.pid, number)
 
 
 def planned_node(folder: Path, number: int, base_port: int, host: str = HOST) -> LocalNode:
-    """Return the ``number``-th node (from 0) of a cluster in ``folder``; it has four ports of ten at ``host``.
+    """Return the entry for node ``number`` (counted from 0) of a cluster in ``folder``.
+
+    Each node has a block of ten ports on ``host`` and uses the first four.
 
     Raises:
-        ConfigError: there are no such ports.
+        ConfigError: The ports would exceed 65535.
     """
     first = base_port + PORTS_A_NODE * number
     if first + len(PORT_NAMES) > 65_536:
@@ -144,7 +147,7 @@ def _files(folder: Path, name: str) -> tuple[str, str]:
 
 
 def _is_taken(folder: Path) -> bool:
-    """Say whether something else has the folder's name; another command may make or remove the folder meanwhile."""
+    """Return whether the path exists but is not a directory. Other commands may create or remove it concurrently."""
     try:
         return not S_ISDIR(folder.stat().st_mode)
     except OSError:
@@ -152,10 +155,10 @@ def _is_taken(folder: Path) -> bool:
 
 
 class ClusterFolder:
-    """``cluster.json`` in one folder, which need not be there yet.
+    """The directory of a local cluster and its ``cluster.json``. The directory does not have to exist yet.
 
     Raises:
-        ConfigError: the folder's name is a file's.
+        ConfigError: The path exists but is not a directory.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -165,16 +168,20 @@ class ClusterFolder:
         self.path = folder / "cluster.json"
 
     def exists(self) -> bool:
-        """Say whether a cluster was made here."""
+        """Return whether a cluster has been created in this directory."""
         return self.path.exists()
 
     def client_key(self, environ: Mapping[str, str]) -> str | None:
-        """Return the key file of the cluster's first client; an empty path where it has no keys.
+        """Return the path of the credentials file of the cluster's first client.
 
-        None: it has keys, and that file is kept elsewhere. ``environ`` wins over the nodes' files, as for them.
+        As in the nodes themselves, ``environ`` takes precedence over the configuration files.
+
+        Returns:
+            The path, an empty string if the cluster is not secured, or None if it is secured but the file is kept
+                elsewhere.
 
         Raises:
-            ConfigError: there is no cluster, or a configuration cannot be read.
+            ConfigError: There is no cluster, or a configuration cannot be read.
         """
         for node in self.nodes():
             if Path(node.config).exists():
@@ -186,10 +193,10 @@ class ClusterFolder:
         return ""
 
     def nodes(self) -> list[LocalNode]:
-        """Read the nodes.
+        """Read the nodes from ``cluster.json``.
 
         Raises:
-            ConfigError: there is no cluster, or the file is damaged.
+            ConfigError: There is no cluster, or the file is corrupt.
         """
         try:
             return [self._here(node) for node in self.listed()]
@@ -200,32 +207,32 @@ class ClusterFolder:
             raise ConfigError(f"{self.path} cannot be read ({error}); restore it, or choose another --dir") from error
 
     def member_ids(self) -> dict[str, MemberId]:
-        """Return who must answer at the nodes' client addresses; raise as ``nodes``."""
+        """Return the identity that is expected at each node's client address. Raise as :meth:`nodes` does."""
         return {node.client: node.member_id() for node in self.nodes()}
 
     def listed(self) -> list[LocalNode]:
-        """Read the nodes as the file lists them, also where the folder has been moved or copied since."""
+        """Read the nodes exactly as the file lists them, without adjusting paths after a move or copy."""
         found = cast("Mapping[str, list[dict[str, object]]]", json.loads(self.path.read_bytes()))["nodes"]
         if not found:
             raise ValueError("it lists no nodes")
         return [_node(entry) for entry in found]
 
     def _here(self, node: LocalNode) -> LocalNode:
-        """Return a node that the file lists as one of this folder, which may have been moved or copied since."""
+        """Adjust a listed node's paths to this directory, which may have been moved or copied."""
         config, data_dir = _files(self.folder, node.name)
         listed = Path(node.config)
         if node.config == config or (listed.exists() and Path(config).exists() and listed.samefile(config)):
             return node
         if node.is_running() and not listed.exists():
-            # Its folder was moved under it; it goes on, and is known by the path that it was started with.
+            # The directory was moved while the node was running. The process is identified by its original path.
             return node
         return replace(node, config=config, data_dir=data_dir, pid=None)
 
     def node(self, name: str) -> LocalNode:
-        """Read one node.
+        """Read one node from ``cluster.json``.
 
         Raises:
-            ConfigError: there is none of this name, or no cluster.
+            ConfigError: There is no cluster, or it has no node of this name.
         """
         nodes = self.nodes()
         found = next((node for node in nodes if node.name == name), None)
@@ -235,9 +242,10 @@ class ClusterFolder:
 
     @contextmanager
     def changing(self) -> Generator[None]:
-        """Keep other commands from changing the cluster until the block ends; a folder made for it goes if it is empty.
+        """Lock the cluster against changes by other commands for the duration of the ``with`` block.
 
-        Where a file system has no locks they are not kept from it.
+        A directory that was created for the lock is removed afterwards if it is empty. On a file system that does not
+        support locks, the block runs without one.
         """
         held, is_new = self._hold()
         try:
@@ -249,7 +257,10 @@ class ClusterFolder:
             os.close(held)
 
     def _hold(self) -> tuple[int, bool]:
-        """Lock the folder; return its descriptor, and whether it is new. Who had it before may have removed it."""
+        """Lock the directory, and return its descriptor and whether this call created it.
+
+        The call retries if the previous lock holder has removed the directory.
+        """
         while True:
             self.folder.parent.mkdir(parents=True, exist_ok=True)
             try:
@@ -266,14 +277,14 @@ class ClusterFolder:
             with suppress(FileNotFoundError):
                 if os.path.samestat(os.fstat(held), self.folder.stat()):
                     return held, is_new
-            # Others may wait for the lock of the folder that is gone.
+            # Other commands may be waiting for the lock on the removed directory.
             os.close(held)
 
     def write(self, nodes: Sequence[LocalNode]) -> None:
-        """Replace the file in one step.
+        """Replace ``cluster.json`` atomically.
 
         Raises:
-            OSError: there is no room for it, or it may not be written; the file is as it was.
+            OSError: The disk is full or the file is not writable. The file is unchanged.
         """
         text = json.dumps({"nodes": [asdict(node) for node in nodes]}, indent=2) + "\n"
         fresh = self.path.with_suffix(".json.new")
@@ -284,11 +295,14 @@ class ClusterFolder:
             raise OSError(error.errno, error.strerror, str(self.path)) from error
 
     def set_pid(self, name: str, pid: int) -> None:
-        """Note that the node ``name`` runs as ``pid``; the caller is :meth:`changing` the cluster."""
+        """Record the PID of the node ``name``. The caller must be inside :meth:`locked`."""
         self.write([replace(node, pid=pid) if node.name == name else node for node in self.nodes()])
 
     def note_stopped(self, *names: str) -> None:
-        """Note that nodes are stopped on purpose, unless they run again; on a full disk they just have ended."""
+        """Record that nodes were stopped deliberately, unless they are running again.
+
+        If the disk is full, nothing is recorded, and the nodes appear to have exited on their own.
+        """
         with self.changing():
             nodes = self.nodes()
             stopped = [node for node in nodes if node.name in names and node.pid is not None and not node.is_running()]

@@ -1,7 +1,8 @@
-"""Ends the nodes of a temporary cluster whose owner was killed: ``python -m kvbus.local.keeper FOLDER``.
+"""A watchdog that cleans up a temporary cluster if its owner dies: ``python -m kvbus.local.keeper FOLDER``.
 
-The owner tells each node that it starts, one line with its process id and its configuration file, and says ``done`` in
-the end; the pipe of a dead owner closes by itself. Then whatever still runs is killed, and the folder removed.
+For each node that it starts, the owner writes a line with the PID and the configuration file to the watchdog's pipe. It
+writes ``done`` when it has finished. If the owner dies, the pipe closes instead. In both cases, the watchdog kills the
+nodes that are still running and removes the directory.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _DONE = "done"
 
 
 class Keeper:
-    """The owner's end of a keeper's pipe."""
+    """The owner's handle to a watchdog process."""
 
     def __init__(self, folder: Path) -> None:
         reading, self._pipe = os.pipe()
@@ -35,11 +36,11 @@ class Keeper:
         _open_pipes[self._pipe] = None
 
     def watch(self, pid: int, config: str) -> None:
-        """Make sure that a node does not outlive its owner."""
+        """Register a node, so that it does not outlive its owner."""
         os.write(self._pipe, f"{pid} {config}\n".encode())
 
     def close(self) -> None:
-        """Let the keeper look after what is left, and wait for that."""
+        """Make the watchdog clean up, and wait until it has finished."""
         os.write(self._pipe, f"{_DONE}\n".encode())
         del _open_pipes[self._pipe]
         os.close(self._pipe)
@@ -50,7 +51,7 @@ _open_pipes: dict[int, None] = {}
 
 
 def _let_go() -> None:
-    """Close the pipes in a forked child: it is not their owner, and may outlive it."""
+    """Close the pipes in a forked child, which does not own them and may outlive the owner."""
     for pipe in _open_pipes:
         os.close(pipe)
     _open_pipes.clear()
@@ -60,7 +61,7 @@ os.register_at_fork(after_in_child=_let_go)
 
 
 def main() -> None:
-    """Wait for the owner's end and clean up."""
+    """Wait until the owner finishes or dies, and then clean up."""
     nodes: list[str] = []
     for line in sys.stdin:
         if line.strip() == _DONE:

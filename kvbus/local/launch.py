@@ -1,4 +1,4 @@
-"""Start nodes of a local cluster and wait until they serve and see each other."""
+"""Starting the nodes of a local cluster, and waiting until they are ready and connected to each other."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ _ANSWER_SECONDS = 2.0
 
 
 class StartError(KvbusError):
-    """A node did not start; the message holds what it said last."""
+    """A node failed to start. The message contains the last line of its log."""
 
 
 @dataclass(slots=True)
 class Started:
-    """A node's fresh process and where its log began."""
+    """A node's newly started process, and the offset in the log file at which its output begins."""
 
     node: LocalNode
     process: subprocess.Popen[bytes]
@@ -39,10 +39,10 @@ class Started:
 
 
 def start(node: LocalNode, within: Sequence[str] = ()) -> Started:
-    """Start one node's process; the words ``within`` are put in front of its command and end by becoming it.
+    """Start one node's process. ``within`` is a command prefix that must exec the node's command.
 
     Raises:
-        ConfigError: its folder or configuration file is gone.
+        ConfigError: The node's directory or configuration file is missing.
     """
     if not Path(node.config).is_file():
         raise ConfigError(f"{node.config} is gone; restore it, or make a cluster in another --dir")
@@ -51,13 +51,13 @@ def start(node: LocalNode, within: Sequence[str] = ()) -> Started:
 
 
 def start_stopped(place: ClusterFolder, name: str) -> Started | None:
-    """Start a node of a cluster and note its process; return None where it runs already.
+    """Start a node of a cluster and record its PID. Return None if it is already running.
 
     Raises:
-        ConfigError: there is no such node, its file is gone, or one of its ports is taken.
-        OSError: the process cannot be noted; it has ended.
+        ConfigError: There is no such node, its configuration file is missing, or one of its ports is in use.
+        OSError: The PID cannot be recorded. The process has been killed.
     """
-    place.node(name)  # Nothing is made where there is no cluster.
+    place.node(name)  # Fail before the lock creates a directory where there is no cluster.
     with place.changing():
         nodes = settled(place)
         node = place.node(name)
@@ -79,12 +79,12 @@ def start_stopped(place: ClusterFolder, name: str) -> Started | None:
 def wait_until_ready(
     started: Sequence[Started], others: Sequence[LocalNode], progress: Callable[[int, int], None]
 ) -> None:
-    """Wait until every started and other node serves and has links to all of them.
+    """Wait until every node in ``started`` and ``others`` is serving and has links to all of them.
 
-    ``progress`` is told how many of how many nodes are ready.
+    ``progress`` is called with the number of ready nodes and the total number of nodes.
 
     Raises:
-        StartError: a started node ended, nodes refuse each other for some seconds, or the time is up.
+        StartError: A started node exited, nodes rejected each other for several seconds, or the wait timed out.
     """
     nodes = [each.node for each in started] + list(others)
     waiting = nodes
@@ -120,7 +120,10 @@ def wait_until_ready(
 
 
 def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
-    """Wait for CP replicas to agree once, as a new cluster can spare no node before; to be filled may take longer."""
+    """Wait a few seconds for all CP replicas to become voters.
+
+    Until then, a new cluster cannot tolerate the loss of a node. The wait is bounded because a rebuild may take longer.
+    """
     give_up = monotonic() + _AGREED_SECONDS
     while monotonic() < give_up and any(readiness(node.http).get("learner_of") for node in nodes):
         sleep(_POLL_SECONDS)
@@ -139,7 +142,7 @@ def _is_refused(answer: Mapping[str, object]) -> bool:
 
 
 def _serves_while_waiting(answer: Mapping[str, object]) -> bool:
-    """Return whether a node has started and waits for other members, which may take long."""
+    """Return whether a node has started and is waiting for other members, which may take a long time."""
     return bool(answer.get("lacks_data")) or list(_reasons(answer)) == ["outdated_topology"]
 
 
@@ -153,7 +156,7 @@ def _refusal(answer: Mapping[str, object]) -> str | None:
 
 
 def readiness(http: str) -> Mapping[str, object]:
-    """Return what ``/readyz`` of the node at ``http`` (host:port) answers; empty when nobody does."""
+    """Return the ``/readyz`` response of the node at ``http`` (host:port), or an empty mapping if there is none."""
     connection = HTTPConnection(http, timeout=_ANSWER_SECONDS)
     try:
         connection.request("GET", "/readyz")

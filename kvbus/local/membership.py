@@ -1,4 +1,4 @@
-"""Who of a stopped local cluster's nodes is a member: that stands in their data directories."""
+"""The membership of a local cluster, read from the nodes' data directories so that no node has to be running."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from kvbus.node.topology_file import document_in
 
 
 def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
-    """Return the newest topology document that any of the nodes has; None where nobody has joined or left."""
+    """Return the newest topology document among the nodes, or None if no node has ever joined or left."""
     found = [document for node in nodes if (document := _document(node)) is not None and document.epoch > FIRST_EPOCH]
     return max(found, key=lambda document: document.epoch, default=None)
 
 
 def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[LocalNode]:
-    """Return the nodes that have left the cluster, which would refuse to start."""
+    """Return the nodes that have left the cluster. Such a node would refuse to start."""
     return [] if document is None else [node for node in nodes if document.named(node.name) is None]
 
 
 def renew_join(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
-    """Have a node whose data directory knows no members ask today's, where those in its file may be gone."""
+    """Point a node without a stored membership to the current members, if those in its configuration may be gone."""
     document = newest_document(nodes)
     if document is None or newest_document([node]) is not None or not Path(node.config).exists():
         return
@@ -43,5 +43,5 @@ def _document(node: LocalNode) -> Document | None:
     try:
         return document_in((Path(node.data_dir) / "topology.json").read_bytes())
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        # The node itself says what is wrong with its file.
+        # The node itself reports what is wrong with its file.
         return None

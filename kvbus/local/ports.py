@@ -1,4 +1,4 @@
-"""Free ports. Each temporary cluster has blocks of its own, also among those of other processes."""
+"""Allocation of free TCP ports. Each temporary cluster reserves its own port blocks, even across processes."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _BLOCKS = 100
 
 
 def check_ports(nodes: Sequence[LocalNode]) -> None:
-    """See that every port of ``nodes`` is free.
+    """Check that every port of ``nodes`` is free.
 
     Raises:
-        ConfigError: one is taken; the message names it, and others that are free.
+        ConfigError: A port is in use. The message names it and suggests a free base port.
     """
     for node in nodes:
         for purpose in PORT_NAMES:
@@ -34,7 +34,7 @@ def check_ports(nodes: Sequence[LocalNode]) -> None:
 
 
 def free_base_port(nodes: int) -> int:
-    """Return a first port for ``nodes`` nodes whose ports are all free, and not given to outgoing connections."""
+    """Return a base port at which the ports for ``nodes`` nodes are free and outside the ephemeral port range."""
     needed = nodes * PORTS_A_NODE
     for base in range(DEFAULT_BASE_PORT, 65_536 - needed, _BLOCK_PORTS):
         ports = range(base, base + needed)
@@ -44,7 +44,7 @@ def free_base_port(nodes: int) -> int:
 
 
 def reaches_outgoing(ports: range) -> range | None:
-    """Return the range from which the system gives ports to outgoing connections if ``ports`` reach into it."""
+    """Return the system's ephemeral port range if ``ports`` overlaps it, and None otherwise."""
     try:
         first, last = map(int, _OUTGOING.read_text(encoding="ascii").split())
     except (OSError, ValueError):
@@ -53,12 +53,13 @@ def reaches_outgoing(ports: range) -> range | None:
 
 
 class PortBlock:
-    """Free ports from ``base`` on, for ``nodes`` nodes, until it is closed or its process ends.
+    """A block of free ports for ``nodes`` nodes, starting at ``base``.
 
-    The last port of each hundred is bound by the owner: that claims them all among owners of such blocks.
+    The block stays reserved until it is closed or its process exits. The owner binds the last port of each hundred,
+    which signals to other instances that the whole hundred is reserved.
 
     Raises:
-        OSError: no block is free.
+        OSError: No block is free.
     """
 
     def __init__(self, nodes: int) -> None:
@@ -72,7 +73,7 @@ class PortBlock:
         raise OSError(f"no {nodes * PORTS_A_NODE} free ports above {_FIRST_PORT}")
 
     def close(self) -> None:
-        """Let others have the ports."""
+        """Release the reservation."""
         for claim in self._claims:
             claim.close()
 

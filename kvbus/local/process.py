@@ -1,4 +1,4 @@
-"""One node's process on this machine: start it, recognise it, signal it, read its last words."""
+"""Node processes on the local machine: starting, identifying and signalling them, and reading their logs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from time import monotonic, sleep
 
 LOG_VARIABLE = "KVBUS_LOG"
-"""Tells a node which file its standard error is, so that it keeps it small; the node outlives who started it."""
+"""The variable that names a node's log file. The node rotates the file itself, because it outlives its parent."""
 _FLAGS = 6
 _PF_EXITING = 0x4
 _PF_KTHREAD = 0x200000
@@ -19,12 +19,18 @@ _EXEC_SECONDS = 1.0
 
 
 def run_module(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs a module of kvbus, whatever files lie in the current folder: ``queue.py``, say."""
+    """Return the command that runs a kvbus module.
+
+    ``-P`` prevents files in the current directory, such as a ``queue.py``, from shadowing other modules.
+    """
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def module_environment() -> dict[str, str]:
-    """Return the environment for :func:`run_module`: a checkout that was found as the current folder is found again."""
+    """Return the environment for :func:`module_command`.
+
+    If kvbus was imported from the current directory, that directory is added to ``PYTHONPATH``.
+    """
     root = str(Path(__file__).parents[2])
     if root != os.getcwd():
         return dict(os.environ)
@@ -35,15 +41,15 @@ class DetachedProcess(subprocess.Popen[bytes]):
     """A process that may outlive this one."""
 
     def __del__(self) -> None:
-        """Leave it alone: any other one is warned of while it runs."""
+        """Do nothing. ``Popen`` would warn that the process is still running."""
 
 
 def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Popen[bytes]:
-    """Start ``kvbus node --config CONFIG`` detached from this terminal; what it says is appended to ``log``.
+    """Start ``kvbus node --config CONFIG``, detached from the terminal, and append its output to ``log``.
 
-    A log that is full becomes ``log.old``, and the node begins another one.
+    When the log reaches its size limit, the node renames it to ``log.old`` and starts a new one.
 
-    ``within``: words that run what follows them in another place, such as a network namespace, as the same process.
+    ``within`` is a command prefix that execs the node in another context, such as a network namespace.
     """
     with log.open("ab") as out:
         return DetachedProcess(
@@ -57,15 +63,15 @@ def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Pop
 
 
 def is_node(pid: int | None, config: str) -> bool:
-    """Say whether process ``pid`` is alive and is the node that runs with the file ``config``.
+    """Return whether process ``pid`` is alive and is the node that uses the file ``config``.
 
-    A process id is given again after a node's end, so the command line must name that very file.
+    PIDs are reused after a node exits, so the process's command line must contain that exact path.
     """
     return pid is not None and config in _command_line(pid)
 
 
 def is_stopped(pid: int) -> bool:
-    """Say whether a process stands still until it is sent SIGCONT."""
+    """Return whether a process is suspended until it receives SIGCONT."""
     stat = _stat(pid)
     if not stat and not Path("/proc/self/stat").exists():
         asked = ["ps", "-o", "state=", "-p", str(pid)]
@@ -74,10 +80,10 @@ def is_stopped(pid: int) -> bool:
 
 
 def is_ending(pid: int) -> bool:
-    """Say whether a process that is no node any more still holds files and sockets (on Linux; elsewhere: no).
+    """Return whether an exiting process still holds files and sockets. Outside Linux, the result is always False.
 
-    Its first thread may be gone, and its command line with it, while another one waits for the disk. A process that
-    only waits to be collected holds nothing.
+    The main thread and the command line may already be gone while another thread waits for the disk. A zombie holds
+    nothing.
     """
     stat = _stat(pid)
     if not stat or not int(stat[_FLAGS]) & _PF_EXITING:
@@ -90,24 +96,24 @@ def is_ending(pid: int) -> bool:
 
 
 def _runs_program(pid: int) -> bool:
-    """Say whether a process is no thread of the kernel and has not begun to end (on Linux)."""
+    """Return whether a process is neither a kernel thread nor exiting (Linux only)."""
     stat = _stat(pid)
     return bool(stat) and stat[0] not in "ZX" and not int(stat[_FLAGS]) & (_PF_EXITING | _PF_KTHREAD)
 
 
 def _stat(pid: int) -> list[str]:
-    """Return the fields of ``/proc/PID/stat`` from the state on (proc(5)); none when there is no such process."""
+    """Return the fields of ``/proc/PID/stat`` from the state onwards (proc(5)), or [] if there is no such process."""
     try:
-        # The command's name, in brackets, may itself hold anything; the state is the letter after it.
+        # The command name, in parentheses, may contain any character. The state is the letter that follows it.
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return []
 
 
 def _command_line(pid: int) -> list[str]:
-    """Return a process's arguments; none when it has ended, even if nobody has collected it.
+    """Return a process's arguments, or no arguments if it has exited, even if it is still a zombie.
 
-    Linux shows none for a moment after a start either, while execve(2) replaces the program.
+    Linux also shows an empty command line briefly during execve(2), so this function retries in that case.
     """
     file, give_up = Path(f"/proc/{pid}/cmdline"), monotonic() + _EXEC_SECONDS
     try:
@@ -124,7 +130,7 @@ def _command_line(pid: int) -> list[str]:
 
 
 def send_signal(pid: int, number: signal.Signals) -> None:
-    """Send a signal; a process that has ended is left in peace."""
+    """Send a signal, and ignore a process that has already exited."""
     try:
         os.kill(pid, number)
     except ProcessLookupError:
@@ -132,7 +138,7 @@ def send_signal(pid: int, number: signal.Signals) -> None:
 
 
 def last_line(log: Path, start: int) -> str:
-    """Return the last line that holds text in ``log`` after byte ``start``, or in all of it if it has begun anew."""
+    """Return the last non-blank line of ``log`` after offset ``start``, or of the whole file if it was rotated."""
     try:
         with log.open("rb") as file:
             file.seek(start if start <= file.seek(0, os.SEEK_END) else 0)

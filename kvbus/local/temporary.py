@@ -1,4 +1,4 @@
-"""A cluster of node processes in a temporary folder, gone when its owner is done with it, or dead."""
+"""A cluster of node processes in a temporary directory, which is removed when its owner closes it or dies."""
 
 from __future__ import annotations
 
@@ -30,11 +30,15 @@ _NOTHING_MORE: Mapping[str, object] = {}
 
 
 class TemporaryCluster:
-    """Node processes ``n1``, ``n2`` …; its ``with`` block starts and ends them.
+    """A context manager that starts and stops the node processes ``n1``, ``n2`` and so on.
 
-    ``keyspaces`` are tables of settings as in a configuration; the one keyspace "default" is AP where none are given.
-    ``secure``: with keys, of which clients here get the admin's. With ``sites`` instead of ``count`` the nodes lie in
-    several data centres, between which a message and its answer take ``delay_ms``.
+    Args:
+        count: The number of nodes. It is ignored if ``sites`` is given.
+        keyspaces: The settings of each keyspace, as in a configuration file. By default there is one AP keyspace named
+            "default".
+        secure: Whether to secure the cluster. Clients that this object opens then use the admin's credentials.
+        sites: The nodes and their data centres, for a cluster with several data centres.
+        delay_ms: The round-trip time between data centres, in milliseconds.
     """
 
     def __init__(
@@ -49,7 +53,7 @@ class TemporaryCluster:
         count = count if sites is None else len(sites.dcs)
         self._sites, self._delay_ms = sites, delay_ms
         self.dcs: dict[str, str] = {} if sites is None else dict(sites.dcs)
-        """Each node's data centre, where there are several."""
+        """The data centre of each node. It is empty unless ``sites`` was given."""
         self._ports = [PortBlock(count)]
         self.folder = Path(tempfile.mkdtemp(prefix="kvbus-"))
         planned = [planned_node(self.folder, number, self._ports[0].base) for number in range(count)]
@@ -57,7 +61,7 @@ class TemporaryCluster:
         self._keyspaces = keyspaces
         self._secure = secure
         self.key = ""
-        """The admin's key file; empty where there are no keys."""
+        """The path of the admin's credentials file. It is empty if the cluster is not secured."""
         self._made = count
         self._started: dict[str, Started] = {}
         self._keeper: Keeper | None = None
@@ -80,43 +84,43 @@ class TemporaryCluster:
         self.close()
 
     def client(self, name: str, *, keyspace: str = "default", deadline_ms: int = 5000) -> Client:
-        """Open a client that talks to the node ``name`` only, so that it coordinates."""
+        """Open a client that connects only to the node ``name``, which therefore coordinates all of its requests."""
         address = self.nodes[name].client
         return Client(address, routing="direct", keyspace=keyspace, deadline_ms=deadline_ms, key=self.key)
 
     def cluster_client(self, *, keyspace: str = "default", deadline_ms: int = 5000) -> Client:
-        """Open a client that knows all nodes and goes to a replica."""
+        """Open a client that knows all nodes and routes each request to a replica."""
         addresses = [node.client for node in self.nodes.values()]
         return Client(addresses, keyspace=keyspace, deadline_ms=deadline_ms, key=self.key)
 
     def start(self, name: str) -> None:
-        """Start a node that does not run, and wait until it and those that run see each other.
+        """Start a stopped node, and wait until it is connected to all running nodes.
 
         Raises:
-            StartError: it ended, or the time is up.
+            StartError: The node exited, or the wait timed out.
         """
         others = [node for node in self.nodes.values() if node.name != name and node.is_running()]
         wait_until_ready([self._launch(name)], others, _ignore)
 
     def launch(self, name: str) -> None:
-        """Start a node that does not run, and wait for nobody.
+        """Start a stopped node without waiting for it.
 
         Raises:
-            ConfigError: it runs.
+            ConfigError: The node is already running.
         """
         self._launch(name)
 
     def take_in(self, node: LocalNode) -> None:
-        """Have a node that somebody else has started in this folder end with the others."""
+        """Adopt a node that other code has started in this directory, so that it is stopped with the cluster."""
         self.nodes[node.name] = node
         if self._keeper is not None and node.pid is not None:
             self._keeper.watch(node.pid, node.config)
 
     def add(self) -> str:
-        """Start another node, and wait until it is a member; return its name.
+        """Start a new node, wait until it is a member, and return its name.
 
         Raises:
-            StartError: it ended, or the time is up.
+            StartError: The node exited, or the wait timed out.
         """
         running = [node for node in self.nodes.values() if node.is_running()]
         ports = PortBlock(1)
@@ -132,24 +136,27 @@ class TemporaryCluster:
         return node.name
 
     def remove(self, name: str) -> None:
-        """Stop a node that is no member any more, and forget it."""
+        """Stop a former member and remove it from ``nodes``."""
         self.nodes.pop(name).stop()
         self.dcs.pop(name, None)
         self._started.pop(name).process.wait()
 
     def last_words(self, name: str) -> str | None:
-        """Return what a node said last if its process has ended by itself since its start; None while it runs."""
+        """Return the last log line of a node whose process has exited, or None if it is still running."""
         started = self._started[name]
         if started.process.poll() is None:
             return None
         return last_line(started.node.log, started.log_start) or f"see {started.node.log}"
 
     def cut(self, ways: Sequence[Way]) -> None:
-        """Cut directions, by the names of sender and receiver, at both of their ends."""
+        """Create a network partition in each ``(sender, receiver)`` direction, on both nodes of the link."""
         self._order([name for name in self.nodes if any(name in way for way in ways)], "partition", ways)
 
     def separate(self, *names: str) -> None:
-        """Have what ``names`` (none: all nodes) send to other data centres take its time; a node's end ends that."""
+        """Delay the traffic from ``names`` (by default all nodes) to other data centres.
+
+        A node loses the delay when it exits.
+        """
         ways = far_ways(self.dcs) if self._delay_ms else []
         delay = {"kind": "delay", "ms": self._delay_ms // 2}
         for name in names or self.nodes:
@@ -157,16 +164,19 @@ class TemporaryCluster:
                 self._order([name], "fault", own, delay)
 
     def heal(self) -> None:
-        """End every cut; data centres stay as far apart as they are."""
+        """Heal all network partitions. The delay between data centres remains."""
         self._order(list(self.nodes), "heal", ())
         self.separate()
 
     def data_bytes(self) -> int:
-        """Return what the nodes' data take on the disk."""
+        """Return the total size of the nodes' data directories in bytes."""
         return sum(file.stat().st_size for node in self.nodes.values() for file in Path(node.data_dir).rglob("*"))
 
     def close(self) -> None:
-        """End all nodes and remove their folder: nothing of it is wanted any more, so nobody stops in order."""
+        """Kill all nodes and remove the directory.
+
+        A graceful shutdown is unnecessary, because the data is discarded.
+        """
         for node in self.nodes.values():
             node.kill()
         for started in self._started.values():
@@ -193,7 +203,7 @@ class TemporaryCluster:
     def _order(
         self, names: Sequence[str], operation: str, ways: Sequence[Way], more: Mapping[str, object] = _NOTHING_MORE
     ) -> None:
-        """Tell nodes what to cut or to heal; one that is down or paused cannot be told, and its peers do it for it."""
+        """Send a fault operation to nodes. A stopped or paused node is skipped, and its peers enforce the fault."""
         for name in names:
             node = self.nodes[name]
             if node.is_running() and not node.is_paused():
@@ -214,4 +224,4 @@ class TemporaryCluster:
 
 
 def _ignore(done: int, total: int) -> None:
-    """Take the progress that nobody watches: the start takes about a second."""
+    """Ignore progress reports. Start-up takes only about a second."""

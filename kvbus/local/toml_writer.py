@@ -1,4 +1,4 @@
-"""Settings to TOML: the standard library only reads it."""
+"""A minimal TOML writer for configuration files. The standard library can only read TOML."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def toml_text(tables: Mapping[str, object]) -> str:
-    """Write the tables of a configuration file as TOML.
+    """Serialise the tables of a configuration file as TOML.
 
-    Values are text, booleans, numbers, and lists and maps of these.
+    Values may be strings, booleans, numbers, and lists and mappings of these.
     """
     lines = [f"{_key(key)} = {_value(value)}" for key, value in tables.items() if not isinstance(value, Mapping)]
     for name, table in tables.items():
@@ -40,7 +40,7 @@ def _key(name: str) -> str:
 
 
 def _text(text: str) -> str:
-    # JSON's escapes are TOML's, except that TOML wants DEL escaped too.
+    # TOML uses the same escapes as JSON, except that it also requires DEL to be escaped.
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 

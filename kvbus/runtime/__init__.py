@@ -1,1 +1,1 @@
-"""The real world around a node: one event loop, ZeroMQ, the disk, HTTP, the scheduler."""
+"""The I/O layer that runs a node: the event loop, ZeroMQ, disk access, HTTP and the scheduler."""

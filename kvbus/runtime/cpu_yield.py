@@ -1,7 +1,7 @@
-"""How the worker's process gives way to the node.
+"""Cooperative CPU yielding, which lets the node run ahead of its worker process.
 
-Both often wait for the same flush of the disk, and wake on the same processor. The scheduler may let the worker go
-first, for milliseconds, while the other processors idle: a lower priority alone does not prevent that.
+The node and the worker often wait for the same disk flush and then wake up on the same CPU. The kernel may run the
+worker first, for milliseconds, while the other CPUs are idle. A lower priority alone does not prevent this.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ _yield: Callable[[], object] = getattr(os, "sched_yield", lambda: sleep(0))
 
 
 class CpuYield:
-    """Lets whoever waits for this processor go first, each time a job calls it.
+    """A callable that yields the CPU to any process that is waiting for it.
 
-    Where the processors are never idle, a job that gives way all the time would starve: no more than a quarter of its
-    time goes that way, from the first call on.
+    On a machine whose CPUs are never idle, a job that always yields would starve. A job therefore spends at most a
+    quarter of its time yielding, measured from the first call.
     """
 
     __slots__ = ("_begun", "_given")
@@ -28,7 +28,7 @@ class CpuYield:
         self._begun = self._given = 0.0
 
     def __call__(self) -> None:
-        """Give way, unless this job has done so for long enough."""
+        """Yield the CPU, unless this job has used up its budget for yielding."""
         begun = perf_counter()
         if not self._begun:
             self._begun = begun

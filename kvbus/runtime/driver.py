@@ -1,7 +1,7 @@
-"""The event loop around a node: drain the sockets, step, perform the effects, commit, step again.
+"""The event loop of a node: drain the sockets, step the state machine, perform its effects, commit, step again.
 
-Edge-triggered descriptors: after a wake-up the driver goes round until a tick finds nothing. Everything that arrived
-in one turn is one tick, and its writes share one write and one sync of the log.
+The file descriptors are edge-triggered, so after a wake-up the driver loops until a tick is empty. All input that is
+received in one iteration forms one tick. The writes of a tick share one write and one fsync of the commit log.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _WATCH_SECONDS = 0.1
 _IDLE_WATCH_SECONDS, _IDLE_AFTER_SECONDS = 1.0, 2.0
 _TURN_SECONDS = 0.01
 _TIMER_SECONDS = 0.001
-"""uvloop counts whole milliseconds: a timer that fires early would cost steps in which nothing is due."""
+"""Padding for timers. uvloop counts whole milliseconds, and a timer that fires early causes useless steps."""
 
 Trace = Callable[[str, dict[str, object]], None]
 
@@ -30,7 +30,8 @@ Trace = Callable[[str, dict[str, object]], None]
 class Driver:
     """Runs one node on one asyncio loop.
 
-    ``fatal`` is called once with an error after which nothing may go on (a failed sync, a bug): the process must exit.
+    The driver calls ``fatal`` once after an unrecoverable error, such as a failed fsync or a bug. The callback must
+    exit the process.
     """
 
     def __init__(
@@ -52,20 +53,21 @@ class Driver:
         self._timer_at = 0.0
         self._watcher: asyncio.TimerHandle | None = None
         self._stopped = False
-        # A turn is planned that will take up whatever has come until then.
+        # True while a turn is scheduled. That turn will process all input that arrives in the meantime.
         self._goes_on = False
-        # Seconds to wait before the next turn: the engine's worker has fallen behind.
+        # Seconds to wait before the next turn. This throttles writes when the engine's worker has fallen behind.
         self._rest = 0.0
-        # Begins a periodic job of a mode that is new: its name, and the seconds between two runs.
+        # Schedules a periodic job of a newly started mode. It takes the job's name and its interval in seconds.
         self.on_new_job: Callable[[str, float], object] = lambda name, every: None
         self.lag_seconds = 0.0
         self._reclaimer = process_reclaimer()
         self._turns = 0
-        # Whether clients, the disk or links had work since the last look, and from when on looks are rare if not.
+        # Idle detection: whether clients, the disk or links caused work since the last periodic poll, the time at which
+        # the node will count as idle, and whether it is idle. An idle node polls less often.
         self._had_work, self._idle_at, self._is_idle = True, 0.0, False
 
     def start(self) -> None:
-        """Begin to serve."""
+        """Register the sockets with the event loop and start serving."""
         for descriptor in self._transport.hot_descriptors():
             self._loop.add_reader(descriptor, self._turn)
         for descriptor in self._transport.rare_descriptors():
@@ -74,7 +76,7 @@ class Driver:
         self._tend()
 
     def stop(self) -> None:
-        """Stop serving; nothing is sent any more."""
+        """Stop serving. The driver sends nothing after this call."""
         self._stopped = True
         for descriptor in (*self._transport.hot_descriptors(), *self._transport.rare_descriptors()):
             self._loop.remove_reader(descriptor)
@@ -83,7 +85,7 @@ class Driver:
                 handle.cancel()
 
     def begin(self, job: str) -> None:
-        """Have the node do a periodic job: it gets a tick that names it, and the gossip that has come."""
+        """Run a periodic job by stepping the node with a tick that holds the job's name and any received gossip."""
         if self._stopped:
             return
         tick = Tick(monotonic(), int(time() * 1000))
@@ -95,7 +97,7 @@ class Driver:
             self._fatal(error)
 
     def _turn(self) -> None:
-        """Go round until nothing is left, or let HTTP, links and signals have their turn after a bounded time."""
+        """Process ticks until no input is left, but yield to HTTP, links and signals after a bounded time."""
         if self._stopped or self._goes_on:
             return
         now = monotonic()
@@ -126,7 +128,10 @@ class Driver:
         self._turn()
 
     def _step(self, tick: Tick, turn_ends: float = 0.0) -> None:
-        """Step, and commit until nothing waits for it; until ``turn_ends`` what came meanwhile shares the next step."""
+        """Step the node, then commit and step again until no commit is pending.
+
+        Until ``turn_ends``, input that arrives during a commit is added to the next step.
+        """
         self._turns += 1
         out = Effects()
         self._node.step(tick, out)
@@ -199,7 +204,7 @@ class Driver:
         self._turn()
 
     def _watch(self) -> None:
-        """Follow links and handshakes, whose changes become a tick at once."""
+        """Process connection and handshake events, and run a tick immediately if a link has changed."""
         if self._stopped:
             return
         self._note_work()
@@ -214,7 +219,10 @@ class Driver:
             self._plan_look(monotonic())
 
     def _tend(self) -> None:
-        """Look at all sockets, ten times a second unless the node is idle: a send may have swallowed their edge."""
+        """Poll all sockets, because a send may have consumed an edge-triggered notification.
+
+        This runs ten times per second, or once per second while the node is idle.
+        """
         if self._stopped:
             return
         now, self._is_idle = monotonic(), False
@@ -232,7 +240,7 @@ class Driver:
         self._watcher = self._loop.call_later(planned - monotonic(), self._tended, planned)
 
     def _sync_when_due(self) -> None:
-        """Let the engine sync what it wrote earlier: with ``sync = "interval"`` no later write may come to do it."""
+        """Let the engine fsync earlier writes. With ``sync = "interval"``, no later write may come to trigger it."""
         try:
             self._engine.commit()
         except Exception as error:

@@ -1,4 +1,4 @@
-"""The node's small HTTP app: ``/metrics``, ``/healthz``, ``/readyz``."""
+"""The node's HTTP endpoints: ``/metrics``, ``/healthz`` and ``/readyz``."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from starlette.routing import Route
 from kvbus.errors import ConfigError
 
 _DATE_SECONDS = 1.0
-"""How long answers may bear the same date."""
+"""The interval at which the ``Date`` header of responses is refreshed."""
 
 Ready = Callable[[], tuple[bool, dict[str, object]]]
 
 
 def http_app(registry: CollectorRegistry, ready: Ready) -> Starlette:
-    """Build the app. ``ready`` says whether clients should be sent here, and why or why not."""
+    """Build the ASGI app. ``ready`` returns whether the node should receive clients, and the details to report."""
 
     async def metrics(_: Request) -> Response:
         return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
@@ -40,10 +40,10 @@ def http_app(registry: CollectorRegistry, ready: Ready) -> Starlette:
 
 
 def listen_http(address: str) -> socket.socket:
-    """Open the listening socket for ``host:port``; ``*`` stands for all addresses, as with ZeroMQ.
+    """Open the listening socket for ``host:port``. As in ZeroMQ, the host ``*`` means all addresses.
 
     Raises:
-        ConfigError: the address is taken or is none of this machine's.
+        ConfigError: The address is in use or does not belong to this machine.
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -67,7 +67,7 @@ def listen_http(address: str) -> socket.socket:
 
 
 class HttpServer(uvicorn.Server):
-    """uvicorn inside the node's loop; the node handles the signals."""
+    """A uvicorn server that runs in the node's event loop and leaves signal handling to the node."""
 
     def __init__(self, app: Starlette) -> None:
         super().__init__(
@@ -76,17 +76,17 @@ class HttpServer(uvicorn.Server):
         self._ends = asyncio.Event()
 
     def stop(self) -> None:
-        """Have ``serve`` return."""
+        """Make ``serve`` return."""
         self.should_exit = True
         self._ends.set()
 
     async def main_loop(self) -> None:
-        """Wait for the end; the library would look for it ten times a second."""
+        """Wait for the stop event. uvicorn's own loop would poll for it ten times per second."""
         while not await self.on_tick(0):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ends.wait(), _DATE_SECONDS)
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Leave the signals to the node, which goes on telling that it is not ready until it has drained."""
+        """Leave signals to the node, which must keep reporting that it is not ready until it has drained."""
         yield

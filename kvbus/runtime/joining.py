@@ -1,4 +1,4 @@
-"""A new or moved node's first contact: it asks members to take it in, and gets the topology document that names it."""
+"""Joining a cluster: a new or moved node asks members to admit it and receives a topology that includes it."""
 
 from __future__ import annotations
 
@@ -28,12 +28,14 @@ _NO_FEATURES_FIELD = re.compile(r"has no field \W?features")
 def joined(
     config: NodeConfig, log: Log, members: Sequence[str], voter: str, pause: Callable[[float], object] = sleep
 ) -> tuple[Document, str]:
-    """Ask ``members``, by their client addresses, in turn, until one has taken this node in.
+    """Send a join request to each client address in ``members`` in turn, until a member admits this node.
 
-    Returns the topology document, and under which name this node votes: ``voter``, if that is one.
+    Returns:
+        The topology document and the name under which this node votes. That name is ``voter``, or a new one if
+            ``voter`` is empty.
 
     Raises:
-        ConfigError: the cluster refuses this node; the message names the fix.
+        ConfigError: The cluster rejects this node. The message names the fix.
     """
     me, voter = next(member for member in config.members if member.name == config.name), voter or uuid4().hex
     request: dict[str, object] = {
@@ -53,7 +55,7 @@ def joined(
                 reply = _ask_to_join(address, request, keys, attempt)
             except ClientError as error:
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
-                    # An earlier version does not know the operation.
+                    # Older releases do not know this operation.
                     fix = "; upgrade all members first" if "admin.join" in str(error) else ""
                     raise ConfigError(f"{address} does not take {me.name} in: {error}{fix}") from error
                 reason = str(error)
@@ -81,12 +83,12 @@ def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_s
     """Send one request to a member and return its reply.
 
     Raises:
-        ClientError: it answers with an error, or not at all.
+        ClientError: The member returned an error or did not respond.
     """
     context = open_context()
     try:
         socket = open_socket(context, zmq.DEALER, SocketSettings())
-        # What is sent waits for the connection.
+        # Queue the request until the connection is established.
         socket.setsockopt(zmq.IMMEDIATE, 0)
         if keys is not None:
             keys.show(socket, attempt)

@@ -1,6 +1,6 @@
-"""One line of JSON on standard error for each thing that a node says, whichever library says it.
+"""Structured logging: each event, from kvbus or from a library, is one line of JSON on standard error.
 
-Nothing that a node does may depend on its words: a line that cannot be written or rendered raises nothing.
+Logging must never affect the node's behaviour, so a line that cannot be rendered or written raises no exception.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from kvbus.runtime.standard_error import detach_standard_error
 
 
 def configure_logs(node: str, file: str | None = None) -> None:
-    """Send structlog's events and the standard library's records the same way; ``node`` names this one in both.
+    """Give structlog events and standard library records the same format and destination.
 
-    ``file`` is what standard error is, if that is a file to be bounded.
+    Args:
+        node: The node's name, which is added to every line.
+        file: The file that standard error is redirected to, if that file should be rotated.
     """
     detach_standard_error(file)
     described: list[structlog.typing.Processor] = [
@@ -41,9 +43,9 @@ def configure_logs(node: str, file: str | None = None) -> None:
         )
     )
     logging.basicConfig(level=logging.INFO, handlers=[handler])
-    # It warns of each turn that a busy node leaves out.
+    # APScheduler warns about every run that a busy node skips.
     logging.getLogger("apscheduler").setLevel(logging.ERROR)
-    # It warns of each request that is no HTTP: whoever sends many would fill the log.
+    # uvicorn warns about every request that is not valid HTTP, so any client could flood the log.
     logging.getLogger("uvicorn").setLevel(logging.ERROR)
 
 
@@ -54,6 +56,6 @@ def _render(logger: object, method: str, event: structlog.typing.EventDict) -> s
     try:
         return _json(logger, method, event)
     except (TypeError, ValueError, RecursionError):
-        # A key that is no text, or a value that holds itself.
+        # The event contains a key that is not a string, or a circular reference.
         plain = {name: value if isinstance(value, str | int | float) else repr(value) for name, value in event.items()}
         return _json(logger, method, plain)

@@ -1,7 +1,7 @@
-"""Memory that was freed goes back to the system.
+"""Returning freed memory to the operating system.
 
-The C library keeps what a burst of large replies or a flood of requests has freed, for the next one, and a process that
-was large once stays large: 280 MB were seen.
+After a burst of large replies or a flood of requests, the C library keeps the freed memory for reuse. The process
+therefore stays at its peak size, which has been observed to reach 280 MB.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 _STATM = Path("/proc/self/statm")
 _LOOK_SECONDS = 0.95
-"""A little less than the second between two looks of an idle node."""
+"""Slightly less than the one-second poll interval of an idle node."""
 _EAGER_SECONDS = 30.0
 _PATIENT_SECONDS = 60.0
 _BUSY_TURNS = 100
@@ -23,11 +23,12 @@ _WORTH_BYTES = 16 << 20
 
 
 class Reclaimer:
-    """Gives freed memory back once a burst is over.
+    """Releases freed memory after a burst has ended.
 
-    It looks once a second. A node that has had little to do since the last look, and is 16 MiB larger than it was when
-    it was smallest, gives back. What is left then may be in use, or freed a moment later: for half a minute after the
-    node was busy, or grew by another 16 MiB, it tries at each look, then once a minute.
+    The reclaimer checks once per second. It releases memory if the node has done little work since the last check and
+    its resident size is at least 16 MiB above the lowest size seen. The remaining memory may be in use, or it may be
+    freed a moment later. The reclaimer therefore tries at every check for 30 seconds after the node was busy or grew by
+    another 16 MiB, and then once per minute.
     """
 
     def __init__(self, resident_bytes: Callable[[], int], give_back: Callable[[], object]) -> None:
@@ -39,7 +40,7 @@ class Reclaimer:
         self._turns = 0
 
     def look(self, now: float, turns: int) -> None:
-        """Give back what is not needed any more; ``turns`` counts the node's turns with work since its start."""
+        """Release freed memory if that is due. ``turns`` is the number of non-empty turns since the node started."""
         if now < self._looked_at + _LOOK_SECONDS:
             return
         is_busy = turns - self._turns > _BUSY_TURNS
@@ -56,11 +57,11 @@ class Reclaimer:
 
 
 def process_reclaimer() -> Reclaimer:
-    """Return the reclaimer of this process; one that does nothing where the system or its C library cannot."""
+    """Return a reclaimer for this process. It does nothing if ``/proc`` or ``malloc_trim`` is unavailable."""
     trim: Callable[[int], int] | None = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is None or not _STATM.exists():
         return Reclaimer(lambda: 0, lambda: None)
-    # Opened once: a process that has run out of descriptors is looked at, too.
+    # The file stays open so that checks still work when the process has run out of file descriptors.
     return Reclaimer(partial(_resident_bytes, os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)), partial(trim, 0))
 
 

@@ -1,4 +1,7 @@
-"""Prometheus' view of a node: read at scrape time from what the machines count, so that an operation costs nothing."""
+"""A node's Prometheus metrics.
+
+The collector reads the state machines' own counters at scrape time, so exporting them adds no cost to an operation.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from kvbus.core.types import NodeIndex
 
 Gauges = Callable[[], Mapping[str, float]]
 Refused = Mapping[tuple[str, str], int]
-"""Connections by port and reason."""
+"""The number of rejected connections, by port and reason."""
 
 
 class NodeCollector(Collector):
-    """Turns one node's counts into metric families, prefix ``kvbus_``, base units."""
+    """Converts one node's counters into metric families, with the prefix ``kvbus_`` and in base units."""
 
     def __init__(
         self, node: Node, world: Gauges, clock: Callable[[], float], refused: Callable[[], Refused] = dict
@@ -33,7 +36,7 @@ class NodeCollector(Collector):
         self._clock = clock
 
     def collect(self) -> Iterable[Metric]:
-        """Yield every family; called once a scrape."""
+        """Yield every metric family. The registry calls this once per scrape."""
         metrics, node = self._node.metrics, self._node
         requests = HistogramMetricFamily(
             "kvbus_request_seconds", "Time from a request's arrival to its reply.", labels=["op", "mode", "outcome"]
@@ -155,7 +158,7 @@ class NodeCollector(Collector):
 
 
 def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield what the CP keyspaces' Raft groups do on this node."""
+    """Yield the metrics of this node's Raft groups, which serve the CP keyspaces."""
     groups = status["groups"]
     yield GaugeMetricFamily("kvbus_raft_groups", "Raft groups that this node is a member of.", value=groups)
     has_leader = groups - status["groups_without_leader"]
@@ -172,7 +175,7 @@ def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
 
 
 def _led_groups(topology: Topology, me: NodeIndex, leaders: Mapping[int, NodeIndex]) -> Metric:
-    """Tell of each Raft group apart, so that one without a leader is seen from all its members."""
+    """Report each Raft group separately, so that a query across its members can detect a leaderless group."""
     led = GaugeMetricFamily(
         "kvbus_raft_group_has_leader", "Whether this member of a Raft group knows its leader.", labels=["group"]
     )
@@ -183,7 +186,7 @@ def _led_groups(topology: Topology, me: NodeIndex, leaders: Mapping[int, NodeInd
 
 
 def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield what the node has used of its processor and has left of its disk, where it runs on a real machine."""
+    """Yield the node's CPU time and free disk space. These values exist only on a real machine."""
     if "loop_busy_ms_total" in used:
         yield CounterMetricFamily(
             "kvbus_loop_busy_seconds",
@@ -195,7 +198,7 @@ def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
 
 
 def _healing(node: Node) -> Iterable[Metric]:
-    """Yield what copies lack, and what was done about it."""
+    """Yield the metrics of repair, rebuilding, hinted handoff, anti-entropy and tombstone garbage collection."""
     metrics, status = node.metrics, [mode.status() for mode in node.modes.values()]
     yield CounterMetricFamily(
         "kvbus_repaired_records",
@@ -261,7 +264,7 @@ _STORAGE_COUNTERS = {
 
 
 def _storage(engine: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield what an engine with tables counts; nothing where it counts nothing."""
+    """Yield the metrics of a table-based engine, omitting those that the engine does not provide."""
     for name, help_text in _STORAGE_GAUGES.items():
         if name in engine:
             yield GaugeMetricFamily(f"kvbus_{name}", help_text, value=engine[name])
@@ -283,7 +286,7 @@ def _storage(engine: Mapping[str, int]) -> Iterable[Metric]:
 
 
 def registry_for(collector: NodeCollector) -> CollectorRegistry:
-    """Return a registry of this node's own."""
+    """Return a new registry that contains only ``collector``."""
     registry = CollectorRegistry()
     registry.register(collector)
     return registry

@@ -1,4 +1,4 @@
-"""How many files, sockets included, this process may have open."""
+"""The process's limit on open files, which includes sockets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _LEAST_READ_FILES, _MOST_READ_FILES = 8, 1 << 15
 
 
 def most_read_files() -> int:
-    """Return how many files may be open to be read from: all but what sockets, logs and others may take."""
+    """Return how many files may be open for reading while leaving descriptors for sockets, logs and other uses."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if allowed < 0:
         return _MOST_READ_FILES
@@ -21,13 +21,13 @@ def most_read_files() -> int:
 
 
 def raise_open_files_limit() -> None:
-    """Raise the limit to what the system allows: an engine has its tables open, and a client takes a socket.
+    """Raise the soft limit to the hard limit. The engine keeps its tables open, and each client needs a socket.
 
     Raises:
-        ConfigError: it is so low that ZeroMQ would end the process.
+        ConfigError: The limit is so low that ZeroMQ would abort the process.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # macOS calls the highest limit unlimited, and refuses it.
+    # macOS reports the hard limit as unlimited but rejects that value.
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)

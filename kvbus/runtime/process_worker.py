@@ -1,4 +1,4 @@
-"""The worker of a real node: one process beside it, started at the first job."""
+"""The node's background worker: a single child process that starts when the first job is submitted."""
 
 from __future__ import annotations
 
@@ -26,23 +26,29 @@ _YOUNG_OBJECTS = 50_000
 
 
 def settle_in() -> None:
-    """Prepare the worker's process: it gives way to the node, leaves stop signals to it, and ends with it."""
+    """Initialise the worker process so that it has a low priority, leaves stop signals to the node and exits
+    with it.
+    """
     serve_parent()
     detach_standard_error()
     os.nice(_NICE)
-    # A job makes many objects without a cycle among them; the search for one took a sixth of its time.
+    # Jobs create many objects but no reference cycles. With the default threshold, garbage collection takes a sixth of
+    # a job's time.
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS)
 
 
 def do_off_disk_processors(folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
-    """Do a job that writes to ``folder`` where it does not hold up the node's syncs."""
+    """Run a job that writes to ``folder``, on CPUs where it does not delay the node's fsyncs."""
     keep_off_disk_processors(folder)
     return job(argument)
 
 
 def _silence_tracker() -> None:
-    """Start what tidies up after a killed node, if it does not run, with nowhere to complain: a log line is JSON."""
+    """Start multiprocessing's resource tracker, unless it is running, with its standard error discarded.
+
+    The tracker cleans up after a killed node. Its warnings must stay out of the log, where every line is JSON.
+    """
     if sys.stderr is None:
         return
     with Path(os.devnull).open("wb") as nowhere:
@@ -58,8 +64,8 @@ def _silence_tracker() -> None:
 class ProcessWorker:
     """A :class:`~kvbus.ports.worker.Worker` for the running asyncio loop.
 
-    The process is spawned, not forked: it inherits no socket, lock or thread of the node. After its death the next job
-    starts another one. ``folder`` is where its jobs will write.
+    The process is spawned rather than forked, so it inherits no socket, lock or thread from the node. If it dies, the
+    next job starts a new one. ``folder`` is the directory that jobs write to.
     """
 
     def __init__(self, folder: str = ".") -> None:
@@ -70,13 +76,13 @@ class ProcessWorker:
 
     @property
     def give_way(self) -> CpuYield:
-        """What a job is to call between two small parts of its work (see the port)."""
+        """The callable that a job invokes between small units of work to yield the CPU (see the port)."""
         return CpuYield()
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Do ``job(argument)`` in the process (see the port)."""
+        """Run ``job(argument)`` in the worker process (see the port)."""
         try:
             if self._pool is None:
                 _silence_tracker()
@@ -84,17 +90,17 @@ class ProcessWorker:
             pool = self._pool
             future = pool.submit(do_off_disk_processors, self._folder, job, argument)
         except (BrokenProcessPool, OSError) as error:
-            # A pool whose process could not be started would keep the job, and do it beside the next one.
+            # A pool whose process failed to start would keep this job and run it along with the next one.
             self._pool = None
             self._loop.call_soon(self._finish, done, WorkerDied(f"no worker process for this job: {error}"))
             return
         future.add_done_callback(partial(self._ended, pool, done))
 
     def close(self) -> None:
-        """End the process, with what it is doing."""
+        """Kill the process, which aborts any running job."""
         self._closed = True
         if self._pool is not None:
-            # The pool itself would let its process finish first, and hold up the node's exit until then.
+            # The pool's own shutdown would let the running job finish, which would delay the node's exit.
             processes = list(self._pool._processes.values())
             self._pool.shutdown(wait=False, cancel_futures=True)
             for process in processes:
@@ -104,7 +110,7 @@ class ProcessWorker:
     def _ended(
         self, pool: ProcessPoolExecutor, done: Callable[[Result | Exception], object], future: Future[Result]
     ) -> None:
-        """Carry an outcome from the pool's thread to the loop."""
+        """Pass a job's outcome from the pool's thread to the event loop."""
         if future.cancelled() or self._closed:
             return
         error = future.exception()
@@ -113,7 +119,7 @@ class ProcessWorker:
             outcome = WorkerDied("the worker process died in the middle of a job")
             self._loop.call_soon_threadsafe(self._forget, pool)
         elif error is not None:
-            # Whatever else a job was ended by has ended it as the end of its process would.
+            # A BaseException such as SystemExit is reported as if the process had died.
             outcome = error if isinstance(error, Exception) else WorkerDied(f"a job was ended by {error!r}")
         else:
             outcome = future.result()

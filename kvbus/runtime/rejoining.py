@@ -1,8 +1,8 @@
 """``[cluster] rejoin``: empty the data directory of a former member, so that the node can join as a new member.
 
 An orchestrator gives a name and its volume to a new node after the previous node of that name has left. The directory
-is emptied only on proof that the cluster has removed its node: a topology document says so, either the one in the
-directory or that of a member. A removal is final, so an outdated document can only fail to prove it.
+is emptied only if a topology document proves that the cluster has removed its node. That document is either the one in
+the directory or that of a member. A removal is final, so an outdated document can only fail to prove it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def discard_former_member(disk: OsDisk, config: NodeConfig, log: Log) -> None:
             return
         disk.replace(_MARKER, b"")
     log("former_member_discarded", {"data_dir": config.data_dir})
-    # node.json goes first: without it, no version of kvbus starts from the files that remain after a crash.
+    # Delete node.json first. Without it, no version of kvbus starts from the files that remain after a crash.
     Path(disk.root, "node.json").unlink(missing_ok=True)
     disk.sync_folder()
     for path in Path(disk.root).iterdir():
@@ -70,7 +70,7 @@ def _was_removed(disk: OsDisk, config: NodeConfig, log: Log) -> bool:
 
 
 def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object]]:
-    """Return the topology's nodes, by short id, from the first member that answers; none if no member does."""
+    """Return the topology's nodes, indexed by short id, from the first member that responds, or an empty sequence."""
     keys = Keys(Path(config.keys)) if config.keys else None
     for attempt, address in enumerate(config.join):
         try:
@@ -83,9 +83,10 @@ def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object
 
 
 def _is_same_cluster(identity: NodeIdentity, nodes: Sequence[Mapping[str, object]]) -> bool:
-    """Say whether ``nodes`` include a peer that this directory has met; two clusters may have the same name.
+    """Return whether ``nodes`` include a peer that this data directory has recorded.
 
-    A directory that has met no peer holds no data.
+    The cluster's name is not enough, because two clusters may have the same name. A directory that has recorded no peer
+    holds no data.
     """
     met = {known.node_id for known in identity.known.values()}
     return not met or any(node.get("node_id") in met for node in nodes)

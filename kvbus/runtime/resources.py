@@ -1,4 +1,4 @@
-"""What a node has used of its processor and has left of its disk: whichever runs out first needs another node."""
+"""A node's CPU usage and free disk space. The cluster needs another node when either one runs out."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from time import thread_time_ns
 
 
 def resources(data_dir: str) -> dict[str, int]:
-    """Return the time on a processor of the thread that asks, and the room where the data lie.
+    """Return the CPU time of the calling thread and the free space on the file system of ``data_dir``.
 
-    In units that leave both below 2^32: clients in JavaScript get larger integers in another type.
+    The units keep both values below 2^32, because JavaScript clients decode larger integers to a different type.
     """
     found = {"loop_busy_ms_total": thread_time_ns() // 1_000_000}
     try:

@@ -1,7 +1,7 @@
-"""Periodic maintenance by APScheduler. This file is the adapter: the library has no types.
+"""Periodic maintenance jobs. This module is a typed adapter for APScheduler, which has no type annotations.
 
-The library asks the wall clock, lists every run that a jump of it has missed, and waits for as long as it is set back.
-So it is given a time zone whose time is the monotonic clock's.
+APScheduler reads the wall clock. After a forward jump it lists every missed run, and after a backward jump it waits
+until the clock has caught up. To avoid both, the adapter gives it a time zone that follows the monotonic clock.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from kvbus.core.jobs import Job
 
 
 class SteadyTime(tzinfo):
-    """UTC as it was when this was made, and the monotonic clock's seconds since then: it never jumps."""
+    """A time zone that never jumps. Its time is UTC at its creation plus the monotonic time elapsed since then."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
         self._epoch = datetime.now(UTC).replace(tzinfo=self) - timedelta(seconds=clock())
 
     def now(self) -> datetime:
-        """Return what :func:`datetime.now` gives in this time zone."""
+        """Return the current time, as :func:`datetime.now` does for this time zone."""
         return self._epoch + timedelta(seconds=self._clock())
 
     def fromutc(self, moment: datetime) -> datetime:
-        """Return the present, whatever the wall clock calls it."""
+        """Return the current time in this zone, ignoring the wall-clock time ``moment``."""
         return self.now()
 
     def utcoffset(self, moment: datetime | None) -> timedelta:
-        """Return none."""
+        """Return a zero offset."""
         return timedelta()
 
     def dst(self, moment: datetime | None) -> timedelta:
-        """Return none."""
+        """Return a zero offset."""
         return timedelta()
 
     def tzname(self, moment: datetime | None) -> str:
@@ -47,7 +47,7 @@ class SteadyTime(tzinfo):
 
 
 class Every(BaseTrigger):  # type: ignore[misc]
-    """Runs once in ``seconds``; what was missed is not made up for."""
+    """A trigger that fires every ``seconds`` seconds and does not catch up on missed runs."""
 
     def __init__(self, seconds: float) -> None:
         self._interval = timedelta(seconds=seconds)
@@ -58,13 +58,16 @@ class Every(BaseTrigger):  # type: ignore[misc]
     def get_next_fire_time(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, previous_fire_time: datetime | None, now: datetime
     ) -> datetime:
-        """Return when to run after a run that was due at ``previous_fire_time``."""
+        """Return the time of the run that follows the one scheduled for ``previous_fire_time``."""
         due = (previous_fire_time or now) + self._interval
         return due if due > now else now + self._interval
 
 
 class Scheduler:
-    """Runs jobs on the node's loop, never two runs of one job at once; errors and misses are counted, not fatal."""
+    """Runs periodic jobs on the node's event loop.
+
+    Two runs of the same job never overlap. Errors and missed runs are counted and are not fatal.
+    """
 
     def __init__(
         self,
@@ -84,13 +87,12 @@ class Scheduler:
         self._is_stopped = False
         self._every: dict[str, timedelta] = {}
         now = clock()
-        # Counted from a whole second, at which the node wakes up in any case, they cost no wake-ups of their own.
+        # The node wakes up at every whole second anyway, so jobs that are aligned to one cause no extra wake-ups.
         self._begun = self._time.now() - timedelta(seconds=now % 1)
         for job in jobs:
             self.add(job)
 
     def add(self, job: Job) -> None:
-        """Run one more job."""
         every = self._every[job.name] = timedelta(seconds=job.every_seconds)
         past = max(0, (self._time.now() - self._begun) // every)
         self._scheduler.add_job(
@@ -102,16 +104,16 @@ class Scheduler:
         )
 
     def start(self) -> None:
-        """Begin to run the jobs on the running loop."""
+        """Start running the jobs on the current event loop."""
         self._scheduler.start()
 
     def pull(self, name: str) -> None:
-        """Let the job's next run be now, between two steps; its later ones come as they would have."""
+        """Run the job as soon as possible, between two steps of the node. It then continues at its usual interval."""
         if not self._is_stopped:
             self._scheduler.modify_job(name, next_run_time=self._time.now())
 
     def stop(self) -> None:
-        """Start no more runs."""
+        """Stop starting new runs."""
         self._is_stopped = True
         # The library shuts down in a later turn of the loop. Unless it is paused, it may submit a run before that, then
         # cancel the run and log the cancellation as an error.
@@ -123,13 +125,13 @@ class Scheduler:
         self._log("job_failed", {"job": event.job_id, "error": repr(event.exception)})
 
     def _due(self, event: Any) -> None:
-        """Count runs whose time passed without one: the library makes one late run of them and calls none missed."""
+        """Count missed runs. APScheduler coalesces them into one late run and does not report them as missed."""
         late = self._time.now() - event.scheduled_run_times[-1]
         self.missed_total += late // self._every[event.job_id]
 
 
 def _on_loop(run: Callable[[], object]) -> Callable[[], Awaitable[None]]:
-    """Make a job a coroutine: the library would run a plain function on a thread, beside the node's steps."""
+    """Wrap a job in a coroutine. APScheduler would run a plain function in a thread, concurrently with the node."""
 
     async def between_steps() -> None:
         run()

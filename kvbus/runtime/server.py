@@ -1,4 +1,4 @@
-"""A node process: from a configuration to a served socket, and back to a clean stop."""
+"""The life cycle of a node process: start-up from a configuration, serving and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -48,20 +48,21 @@ _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
 _LAST_REQUESTS_SECONDS = 0.1
-# A tick makes and frees some thousand objects without a cycle among them; the usual 700 would search each tick in vain.
+# A tick creates and frees a few thousand objects without reference cycles. The default threshold of 700 would trigger a
+# useless garbage collection in every tick.
 _YOUNG_OBJECTS = 50_000
 
 logger = structlog.get_logger(__name__)
 
 
 def run_node(config: NodeConfig, log_file: str | None = None) -> int:
-    """Run one node in the foreground until SIGTERM or SIGINT; return the process's exit code.
+    """Run one node in the foreground until SIGTERM or SIGINT, and return the exit status.
 
-    ``log_file`` is what standard error is, if that is a file to be bounded.
+    ``log_file`` is the file that standard error is redirected to, if that file should be rotated.
 
     Raises:
-        ConfigError: the data directory, an address or a setting is wrong.
-        CorruptionError: stored data are damaged.
+        ConfigError: The data directory, an address or a setting is invalid.
+        CorruptionError: Stored data is corrupt.
     """
     configure_logs(config.name, log_file)
     raise_open_files_limit()
@@ -83,13 +84,13 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(server.run())
     except OSError as error:
-        # A write that fails does not say where.
+        # The error of a failed write contains no file name.
         error.filename = error.filename or config.data_dir
         raise
 
 
 class Server:
-    """Everything of one node that is not the machine: files, sockets, jobs, signals."""
+    """Owns everything around a node's state machine: files, sockets, periodic jobs and signal handlers."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -111,22 +112,22 @@ class Server:
         self._stop = asyncio.Event()
 
     def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
-        """Become a member, unless this node could not serve as one."""
+        """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
         return joined(self._config, self._event, members, voter)
 
     def _listen(self) -> socket:
-        """See that all ports are free, and take that of HTTP."""
+        """Check that all ports are free, and return the bound HTTP socket."""
         listen, keys = self._config.listen, self._config.keys
         guards = [Keys(Path(keys)).guard] if keys else []
         check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *guards)
         return listen_http(listen.http)
 
     async def run(self) -> int:
-        """Serve until told to stop; return the exit code."""
+        """Serve until a stop signal arrives, and return the exit status."""
         config = self._config
         listen = Addresses(client=config.listen.client, peer=config.listen.peer, gossip=config.listen.gossip)
-        # Nobody is to wait for a long log's recovery only to hear that a port is taken.
+        # Check the ports first, so that a port conflict is not reported only after a long log recovery.
         listener = self._listen()
         worker = ProcessWorker(self._disk.root)
         engine = engine_plugin(config.engine)(
@@ -207,14 +208,14 @@ class Server:
         )
 
     def _keep_modes(self, engine: Engine) -> None:
-        """See that each keyspace has the mode that its data were written in."""
+        """Check that each keyspace has the mode in which its data was written."""
         spaces, partitions = self._config.keyspaces, self._config.partitions
         modes = {name: keyspace.mode for name, keyspace in spaces.items()}
         has_data = partial(has_keys, engine, partitions=partitions)
         self._directory.keep_modes(modes, lambda name: has_data(spaces[name]))
 
     def _watch_directory(self) -> None:
-        """End where the data directory is gone: what is acknowledged from then on would be lost with it."""
+        """Exit if the data directory was moved or deleted, because writes acknowledged from then on would be lost."""
         if not self._disk.is_in_place():
             self._fatal(ConfigError(f"{self._config.data_dir} was moved or deleted while the node ran; stop it first"))
 
@@ -224,18 +225,18 @@ class Server:
             loop.add_signal_handler(number, self._stop.set)
 
     async def _drain(self, node: Node, driver: Driver, transport: ZmqTransport) -> None:
-        """Take no new work and finish what is in flight, within a bound; whoever asks is sent to another node."""
+        """Finish the requests in flight, up to a time limit. New requests are redirected to other nodes."""
         self._event("stopping", {"pending": node.pending()})
         node.stopping = True
         driver.begin(STOP_JOB)
         give_up = monotonic() + _DRAIN_SECONDS
-        # What was sent just before the stop is still on its way in; it gets an answer, too.
+        # Requests that were sent just before the stop are still in transit and also need a reply.
         await asyncio.sleep(_LAST_REQUESTS_SECONDS)
         while (node.pending() or transport.more_waits) and monotonic() < give_up:
             await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
     def _close(self, assembly: Assembly, engine: Engine) -> None:
-        """Sync, and hand the epoch lease on to the next start: only a clean stop may."""
+        """Sync the engine and pass the epoch lease on to the next start. Only a clean shutdown may pass it on."""
         engine.close()
         self._directory.hand_over(assembly)
         self._disk.close()
@@ -248,7 +249,7 @@ class Server:
             logger.info(event, **fields)
 
     def _fatal(self, error: BaseException) -> None:
-        """Exit at once: after a failed sync or a bug nothing that this process says can be trusted."""
+        """Exit immediately. After a failed fsync or a bug, no reply from this process can be trusted."""
         try:
             logger.critical("fatal", error=repr(error), exc_info=error)
             sys.stderr.close()

@@ -1,7 +1,7 @@
-"""Standard error for a process that must go on, whatever becomes of its words.
+"""A replacement for standard error that never blocks and never fails.
 
-A full disk and a closed pipe refuse a write, and a pipe that nobody reads holds it up for ever. Loggers, warnings and
-tracebacks all write to ``sys.stderr``, so its place is taken by a stream that does neither.
+A write fails on a full disk or a closed pipe, and it blocks for ever on a pipe that is not being read. Loggers,
+warnings and tracebacks all write to ``sys.stderr``, so this module replaces that stream.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ _MOST_FILE_BYTES = 8 << 20
 
 
 def detach_standard_error(file: str | None = None) -> None:
-    """Let what this process says on standard error be written beside it, as far as it can be.
+    """Replace ``sys.stderr`` with a stream that a background thread writes out on a best-effort basis.
 
-    ``file`` is the file that standard error is, if it is to be bounded: one that is full goes on as ``FILE.old``.
+    ``file`` is the file that standard error is redirected to, if that file should be rotated. When it reaches its size
+    limit, it is renamed to ``FILE.old``.
     """
     writer = BackgroundWriter(_STDERR, file)
     sys.stderr = TextIOWrapper(writer, encoding="utf-8", errors="backslashreplace", write_through=True)
@@ -35,46 +36,47 @@ def detach_standard_error(file: str | None = None) -> None:
 
 
 class BackgroundWriter(RawIOBase):
-    """Takes writes at once, has a thread pass them on to ``descriptor``, and forgets those that it does not take."""
+    """A stream that queues writes for a thread, which passes them to ``descriptor`` and drops those that fail."""
 
     name = "<stderr>"
 
     def __init__(self, descriptor: int, file: str | None = None) -> None:
         self._descriptor = descriptor
         self._file = file
-        # The number may stand for another file for a moment, while a child is started.
+        # Use a duplicate, because the descriptor may briefly refer to another file while a child process starts.
         self._target = os.dup(descriptor)
-        # Unlike other queues it may be written to by what interrupts a write to it, such as a warning of a destructor.
+        # Unlike other queues, SimpleQueue is reentrant. A put may be interrupted by another put, for example when a
+        # destructor issues a warning.
         self._waiting: SimpleQueue[bytes | Event] = SimpleQueue()
         Thread(target=self._pass_on, name="standard error", daemon=True).start()
 
     def writable(self) -> bool:
-        """Say that it takes writes."""
+        """Return True."""
         return True
 
     def fileno(self) -> int:
-        """Return the descriptor."""
+        """Return the original file descriptor."""
         return self._descriptor
 
     def isatty(self) -> bool:
-        """Say whether somebody sits before it."""
+        """Return whether the destination is a terminal."""
         return os.isatty(self._target)
 
     def write(self, data: ReadableBuffer, /) -> int:
-        """Take ``data``, unless much too much waits already."""
+        """Queue ``data``, or drop it if the queue is full."""
         taken = bytes(data)
         if self._waiting.qsize() < _MOST_WAITING:
             self._waiting.put(taken)
         return len(taken)
 
     def drain(self) -> None:
-        """Give what waits a moment to leave."""
+        """Wait up to one second for the queued data to be written."""
         has_left = Event()
         self._waiting.put(has_left)
         has_left.wait(_LAST_WORDS_SECONDS)
 
     def close(self) -> None:
-        """Take no more; what waits has a moment to leave."""
+        """Close the stream after waiting briefly for the queued data to be written."""
         if not self.closed:
             self.drain()
         super().close()
@@ -86,7 +88,7 @@ class BackgroundWriter(RawIOBase):
             if isinstance(taken, Event):
                 taken.set()
                 continue
-            # After a disk that was full in the middle of a line, the next one is to be whole.
+            # If the disk filled up in the middle of a line, start the next write on a new line.
             data, written = b"\n" * is_cut + taken, 0
             with suppress(OSError):
                 while written < len(data):
@@ -96,9 +98,9 @@ class BackgroundWriter(RawIOBase):
             is_cut = written < len(data) and (is_cut or written > 0)
 
     def _begin_anew(self, file: str) -> None:
-        """Leave a full file to its older name; what has no room for a copy of it has room for that."""
+        """Rotate the log file. It is renamed rather than copied, because the disk may have no space for a copy."""
         if not os.path.samestat(os.stat(file), os.fstat(self._target)):
-            # The folder was moved, and somebody else's file may be in its place.
+            # The directory was moved, so this path may now be another process's file.
             return
         fresh = os.open(f"{file}.new", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         try:

@@ -1,4 +1,4 @@
-"""What a service manager such as systemd hears of a node that it has started. Source: sd_notify(3)."""
+"""Readiness notification for a service manager such as systemd. Source: sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from contextlib import suppress
 
 
 def tell_serving() -> None:
-    """Say that the node serves, to whoever waits for that."""
+    """Notify the service manager, if there is one, that the node is serving."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address.startswith(("/", "@")):
-        # The node serves all the same where nobody takes the message.
+        # A notification that cannot be delivered must not stop the node.
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as way:
             way.sendto(b"READY=1", address.replace("@", "\0", 1) if address[0] == "@" else address)

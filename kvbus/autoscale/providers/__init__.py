@@ -1,7 +1,7 @@
-"""Where nodes come from, and who ends them.
+"""Providers, which start and stop nodes for the autoscaler.
 
-A provider keeps nothing in mind that matters: ``starting`` and ``left`` follow from what runs and from who is a member.
-So ``add`` and ``remove`` may come twice for the same node.
+A provider holds no essential state. It derives its pending and decommissioned nodes from the running nodes and the
+cluster's membership. ``add`` and ``remove`` may therefore be called twice for the same node and must be idempotent.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from kvbus.autoscale.view import View
 
 
 class Provider(Protocol):
-    """Starts and ends nodes. Each method raises a KvbusError, or an OSError, for what it cannot do."""
+    """Starts and stops nodes. Every method raises a KvbusError or an OSError on failure."""
 
     def new_name(self, view: View) -> str:
-        """Return what the next node is to be called."""
+        """Return the name for the next node."""
         ...
 
     def add(self, name: str, view: View) -> None:
-        """See that a node of this name runs, which joins the members by itself; wait for nothing."""
+        """Ensure that a node of this name is running, without waiting for it. The node joins the cluster itself."""
         ...
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the nodes that run, or should, and are no members yet."""
+        """Return the nodes that are running, or should be, but are not yet members."""
         ...
 
     def leaver(self, view: View, keep: int) -> str:
-        """Choose who is to leave next; ``keep`` nodes stay."""
+        """Choose the next node to decommission. ``keep`` is the number of nodes that must remain."""
         ...
 
     def left(self, view: View) -> Sequence[str]:
-        """Name the nodes that have left and may still run."""
+        """Return the nodes that have left the cluster and may still be running."""
         ...
 
     def remove(self, name: str, view: View) -> None:
-        """End a node that has left."""
+        """Stop a node that has left the cluster."""
         ...
 
 
 def oldest_newcomer(view: View, keep: int) -> str:
-    """Return the oldest member but for the ``keep`` that are older still, as clients know those by address.
+    """Return the oldest member after the first ``keep``, which stay because clients use them as seed addresses.
 
-    The last one that has left is then the one with the highest number, whoever asks. Of several data centres it is one
-    of that with the most nodes for its copies.
+    With this order, any controller can identify the most recently decommissioned node as the former member with the
+    highest number. With several data centres, the member is chosen from the one that has the most nodes per replica.
     """
     newcomers = view.staying[keep:]
     nodes = Counter(member.dc for member in view.staying)

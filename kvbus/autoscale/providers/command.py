@@ -1,8 +1,8 @@
-"""Two commands of the user start and end nodes; Terraform, SSH or a cloud's tool stand behind them.
+"""The command provider, which starts and stops nodes with two user-supplied commands.
 
-They are told everything by variables, which are those that a node takes, so ``docker run -e KVBUS_NODE__NAME -e
-KVBUS_CLUSTER__JOIN …`` needs nothing else. A command may be called twice for the same node: nobody else knows what it
-has done.
+The commands typically wrap Terraform, SSH or a cloud provider's CLI. They receive all input in the environment
+variables that a node itself reads, so ``docker run -e KVBUS_NODE__NAME -e KVBUS_CLUSTER__JOIN …`` needs nothing else. A
+command may be called twice for the same node, because the autoscaler cannot know what the command has done.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _MOST_SECONDS = 1800.0
 
 
 class CommandFailed(KvbusError):
-    """A command of the user did not do what it should."""
+    """A user-supplied command failed."""
 
 
 class CommandProvider:
-    """Runs ``add`` and ``remove``, command lines that no shell reads."""
+    """Runs the command lines ``add`` and ``remove``, without a shell."""
 
     def __init__(self, add: str, remove: str) -> None:
         self._add, self._remove = _words(add), _words(remove)
@@ -36,7 +36,7 @@ class CommandProvider:
         self._removed = set[str]()
 
     def new_name(self, view: View) -> str:
-        """Return the name of the newest member with the next number; a number is never given again."""
+        """Return the newest member's name prefix followed by the next number. Numbers are never reused."""
         prefix, numbers = _numbers(view)
         return f"{prefix}{max(numbers, default=0) + 1}"
 
@@ -46,23 +46,29 @@ class CommandProvider:
         _run(self._add, name, view)
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the node that was asked for last, until it is a member. After a restart the next step asks for it."""
+        """Return the most recently requested node until it is a member.
+
+        After a restart of the controller, the next scale-out step requests the same node again.
+        """
         is_member = any(member.name == self._asked for member in view.members)
         return [self._asked] if self._asked and not is_member else []
 
     def leaver(self, view: View, keep: int) -> str:
-        """Choose the oldest of those that came later."""
+        """Choose the oldest member after the first ``keep``."""
         return oldest_newcomer(view, keep)
 
     def left(self, view: View) -> Sequence[str]:
-        """Name the last one that has left, unless it was removed since this began: all others were before it left."""
+        """Return the most recently decommissioned node, unless this provider has already removed it.
+
+        All earlier nodes were removed before that node left.
+        """
         prefix, numbers = _numbers(view)
         gone = [number for number in numbers if view.has_left(f"{prefix}{number}")]
         name = f"{prefix}{max(gone, default=0)}"
         return [name] if gone and name not in self._removed else []
 
     def remove(self, name: str, view: View) -> None:
-        """Run the command that ends a node."""
+        """Run the command that stops a node."""
         _run(self._remove, name, view)
         self._removed.add(name)
 
@@ -80,7 +86,7 @@ def _words(command: str) -> list[str]:
 
 
 def _numbers(view: View) -> tuple[str, list[int]]:
-    """Return what the newest member's name has before its number, and the numbers of all names that begin so."""
+    """Return the newest member's name without its number, and the numbers of all names with that prefix."""
     newest = next(member.name for member in reversed(view.members) if not member.is_witness)
     prefix = newest.rstrip("0123456789")
     if prefix == newest:
@@ -93,7 +99,7 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
     """Run a command for the node ``name``.
 
     Raises:
-        CommandFailed: it cannot be run, or ends with an error, or not at all.
+        CommandFailed: The command cannot be started, exits with an error or times out.
     """
     addresses = [member.client for member in view.staying if member.client is not None and member.name != name]
     variables = {
@@ -103,7 +109,8 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
     }
     if len(view.dcs) > 1:
         variables["KVBUS_NODE__DC"] = emptiest((member.dc for member in view.staying if member.name != name), view.dcs)
-    # A pipe would end with the last process that has it: that may be the node itself, which the command has started.
+    # Capture output in a file. A pipe would stay open until its last holder exits, and that holder may be the node that
+    # the command has started.
     with TemporaryFile() as output:
         try:
             done = subprocess.run(

@@ -37,7 +37,7 @@ class _Spec(Protocol):
 
 
 class StatefulSet(Protocol):
-    """The fields that are read of a StatefulSet or of its ``scale`` subresource."""
+    """The fields that the provider reads from a StatefulSet or its ``scale`` subresource."""
 
     metadata: _Metadata
     spec: _Spec
@@ -84,14 +84,14 @@ class Core(Protocol):
 
 
 class KubernetesError(KvbusError):
-    """The Kubernetes API did not answer, or refused."""
+    """The Kubernetes API did not respond or rejected a request."""
 
 
 def connect() -> Apps:
-    """Return the API of the Kubernetes that this runs in, or that ``kubectl`` uses.
+    """Return an API client for the Kubernetes cluster in which this process runs, or the one that ``kubectl`` uses.
 
     Raises:
-        ConfigError: the package is not installed, or there is no such API.
+        ConfigError: The kubernetes package is not installed, or no cluster is configured.
     """
     try:
         client, config = import_module("kubernetes.client"), import_module("kubernetes.config")
@@ -105,7 +105,7 @@ def connect() -> Apps:
 
 
 def core_api() -> Core:
-    """Return the core API of the Kubernetes that :func:`connect` has configured."""
+    """Return the core API client for the Kubernetes cluster that :func:`connect` has configured."""
     return cast("Core", import_module("kubernetes.client").CoreV1Api())
 
 
@@ -133,7 +133,7 @@ class KubernetesProvider:
         return self._pod(self._read().replicas)
 
     def add(self, name: str, view: View) -> None:
-        """Add the pod, unless it exists. Members that have no pod get theirs back first."""
+        """Add the pod, unless it exists. If members have lost their pods, restore those pods instead."""
         found = self._read()
         if stopped := self._stopped_members(found, view):
             self._set(found, max(stopped) + 1, {})
@@ -141,7 +141,7 @@ class KubernetesProvider:
             self._set(found, found.replicas + 1, {_ASKED: _asked(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the pods that never were members, the one that was requested, and members that have no pod."""
+        """Return the pods that never were members, the pod that was requested, and members that have no pod."""
         found = self._read()
         pods = [self._pod(number) for number in range(found.replicas)]
         members = {member.name for member in view.members}
@@ -168,7 +168,7 @@ class KubernetesProvider:
         return f"{self._name}-{number}"
 
     def _stopped_members(self, found: _State, view: View) -> list[int]:
-        """Return the ordinals of members whose pods somebody has scaled away. Scaling to 0 is a deliberate stop."""
+        """Return the ordinals of members whose pods were removed by scaling. Scaling to 0 is a deliberate stop."""
         matches = [re.fullmatch(rf"{re.escape(self._name)}-([1-9][0-9]*)", member.name) for member in view.living]
         return [int(match[1]) for match in matches if match and 0 < found.replicas <= int(match[1])]
 
@@ -177,7 +177,7 @@ class KubernetesProvider:
             return self._read_scale() or self._read_stateful_set()
 
     def _read_scale(self) -> _State | None:
-        """Return None if the deployment lacks the ConfigMap or the rights. They may be added at any time."""
+        """Return None if the deployment lacks the ConfigMap or the permissions. Both may be added at any time."""
         if self._core is None:
             return None
         namespace, scale = self._namespace, None
@@ -209,7 +209,7 @@ class KubernetesProvider:
                 patch = [unchanged, _put("/metadata/annotations", merged), scale]
                 self._apps.patch_namespaced_stateful_set(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
                 return
-            # The record goes first: it has no effect without the pod, whereas a pod without it might be removed again.
+            # Write the record first. It has no effect without the pod, whereas a pod without it might be removed again.
             if records:
                 self._core.patch_namespaced_config_map(
                     self._config_map, namespace, [_put("/data", merged)], _request_timeout=_TIMEOUT_SECONDS
@@ -243,5 +243,5 @@ def _asked(name: str, view: View) -> str:
 
 
 def _is_awaited(found: _State, name: str, view: View) -> bool:
-    """Say whether the pod was requested and has not been a member since."""
+    """Return whether the pod was requested and has not been a member since."""
     return found.records.get(_ASKED) == _asked(name, view)

@@ -1,4 +1,4 @@
-"""Nodes of a ``kvbus cluster up`` on this machine."""
+"""The local provider, which scales a cluster that ``kvbus cluster up`` has created on this machine."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from kvbus.local.launch import start_stopped
 
 
 def claim(place: ClusterFolder) -> int:
-    """Keep other controllers from a folder until this process ends, or the descriptor that is returned is closed.
+    """Lock a cluster directory against other controllers until the returned descriptor closes or the process exits.
 
-    Each would start a node of its own for the same load, and together more than ``max``.
+    Without the lock, each controller would add a node for the same load, and together they would exceed ``max``.
 
     Raises:
-        ConfigError: another one has it.
+        ConfigError: Another controller holds the lock.
     """
     held = os.open(place.folder / "autoscale.lock", os.O_RDWR | os.O_CREAT, 0o644)
-    # Some file systems have no locks.
+    # Some file systems do not support locks.
     with suppress(OSError):
         try:
             flock(held, LOCK_EX | LOCK_NB)
@@ -35,38 +35,38 @@ def claim(place: ClusterFolder) -> int:
 
 
 class LocalProvider:
-    """Starts nodes beside those in a folder; what they leave there stays."""
+    """Starts nodes in a local cluster's directory. The files of a removed node are kept."""
 
     def __init__(self, place: ClusterFolder) -> None:
         self._place = place
 
     def new_name(self, view: View) -> str:
-        """Return a name that no node has or had, also where the folders of those that have left were deleted.
+        """Return a name that no node has ever had, even if the directories of former members were deleted.
 
-        One that is still to join would else be taken for the one that has left.
+        Otherwise, a node that has yet to join would be mistaken for the former member.
         """
         return next_name(self._place, {member.name for member in view.members})
 
     def add(self, name: str, view: View) -> None:
-        """Start a new node, or one that has ended before it joined."""
+        """Start a new node, or restart one that exited before it joined."""
         if any(node.name == name for node in self._place.nodes()):
             start_stopped(self._place, name)
         else:
             begin_another(self._place, name)
 
     def starting(self, view: View) -> Sequence[str]:
-        """Name the nodes of the folder that never were members."""
+        """Return the nodes in the directory that have never been members."""
         members = {member.name for member in view.members}
         return [node.name for node in self._place.nodes() if node.name not in members]
 
     def leaver(self, view: View, keep: int) -> str:
-        """Choose the oldest of those that came later."""
+        """Choose the oldest member after the first ``keep``."""
         return oldest_newcomer(view, keep)
 
     def left(self, view: View) -> Sequence[str]:
-        """Name the nodes of the folder that are no members any more."""
+        """Return the nodes in the directory that are no longer members."""
         return [node.name for node in self._place.nodes() if view.has_left(node.name)]
 
     def remove(self, name: str, view: View) -> None:
-        """Stop it, and take it off the folder's list."""
+        """Stop the node and remove it from ``cluster.json``."""
         stop_for_good(self._place, name)

@@ -1,1 +1,1 @@
-"""Files as a node uses them: syncs, locks, reads that share few descriptors."""
+"""File access for a node: fsync, directory locking, and reads that share a limited number of file descriptors."""

@@ -1,7 +1,7 @@
-"""Which processors a disk keeps busy with its interrupts, and how another process keeps off them.
+"""CPU affinity that keeps the worker process off the CPUs that handle a disk's interrupts.
 
-A small machine's disk often tells one processor alone that it has finished. Where the worker computes on that one, the
-node's syncs end late: its interrupts, and the node that they wake, wait for the worker.
+On a small machine, a disk often delivers its completion interrupts to a single CPU. If the worker runs on that CPU, the
+node's fsyncs finish late, because both the interrupts and the node that they wake have to wait for the worker.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 
 _RARE = 100
-"""An interrupt that comes so many times less often than the disk's busiest one has to do with its configuration."""
+"""An interrupt that is this many times rarer than the disk's busiest one is a configuration interrupt."""
 
 
 def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
-    """Return the numbers of the processors that serve the disk under ``folder``; none where Linux does not say.
+    """Return the numbers of the CPUs that handle interrupts for the disk that holds ``folder``.
 
-    A disk with several queues is served by whoever uses it: none are returned then, either.
-    ``system`` is where /sys and /proc are.
+    The result is empty if Linux does not provide this information. It is also empty for a multi-queue disk, whose
+    interrupts go to the CPU that issued the request. ``system`` is the directory that contains /sys and /proc.
     """
     try:
         device = os.stat(folder).st_dev
@@ -39,11 +39,12 @@ def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
 
 
 def keep_off_disk_processors(folder: str) -> None:
-    """Leave the processors that serve the disk under ``folder`` to the parent process, if it may use more than these.
+    """Restrict this process to those of its parent's CPUs that do not handle interrupts for the disk of ``folder``.
 
-    Interrupts move, and so may what the parent may use: call it again for each longer piece of work.
+    If no such CPU exists, the process uses all of the parent's CPUs. Interrupt routing and the parent's affinity can
+    change, so call this again before each long job.
     """
-    # macOS has no such choice, and a container may forbid it.
+    # macOS has no CPU affinity call, and a container may forbid it.
     if hasattr(os, "sched_setaffinity"):
         with suppress(OSError):
             allowed = os.sched_getaffinity(os.getppid())
@@ -51,7 +52,7 @@ def keep_off_disk_processors(folder: str) -> None:
 
 
 def _numbers(processors: str) -> set[int]:
-    """Return what a list such as ``0-3,8`` names."""
+    """Parse a CPU list such as ``0-3,8``."""
     found = set[int]()
     for part in processors.split(","):
         first, _, last = part.strip().partition("-")

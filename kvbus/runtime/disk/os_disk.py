@@ -1,4 +1,4 @@
-"""The real disk: one data directory, held by one process."""
+"""The disk port on the real file system: one data directory, locked by one process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _sync_data: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
 
 
 class OsFolder:
-    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root`` without a claim to it, for its holder's helpers."""
+    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root`` that takes no lock, for the lock holder's workers."""
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root).absolute()
@@ -36,11 +36,11 @@ class OsFolder:
 
     @property
     def root(self) -> str:
-        """The folder's absolute path."""
+        """The directory's absolute path."""
         return str(self._root)
 
     def list(self, folder: str = "") -> list[str]:
-        """Return the sorted names of the files in ``folder``; empty when it does not exist."""
+        """Return the sorted names of the files in ``folder``, or an empty list if it does not exist."""
         try:
             with os.scandir(self._path(folder)) as entries:
                 names = sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))
@@ -49,7 +49,7 @@ class OsFolder:
         return [name for name in names if folder or name not in (_LOCK_NAME, STAMP_NAME)]
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
-        """Return ``size`` bytes of the file from ``offset`` on, fewer at its end; -1 means all of them."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file. A size of -1 reads to the end."""
         file = self.open(path)
         try:
             return file.read(offset, max(file.size - offset, 0) if size < 0 else size)
@@ -68,26 +68,26 @@ class OsFolder:
         return OsAppendFile(descriptor, fill_step_bytes)
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
-        """Let zeros stand in the file and call it ``target`` (see the port)."""
-        # Under a name of its own: whoever tries again what was interrupted must not blank what is in use by then. A
-        # rename to another name of the same file would leave both.
+        """Overwrite the file with zeros and rename it to ``target`` (see the port)."""
+        # Zero the file under a dedicated name, so that a retry after an interruption cannot zero a file that is in use
+        # by then. Unlink that name first, because a rename between two links to the same file would keep both.
         blank = self._path(target).with_name(BLANK_NAME)
         blank.unlink(missing_ok=True)
         self._path(path).replace(blank)
         try:
             _fill_with_zeros(blank, size_bytes)
-            # A rename would take the place of a file that has the name by now.
+            # Use a hard link, because a rename would replace any file that has taken the target name by now.
             self._path(target).hardlink_to(blank)
         finally:
             blank.unlink(missing_ok=True)
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> OsAppendFile:
-        """Open a blank file for appending (see the port)."""
+        """Open a zero-filled file for appending (see the port)."""
         descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
         return OsAppendFile(descriptor, fill_step_bytes, filled=os.fstat(descriptor).st_size)
 
     def replace(self, path: str, data: bytes) -> None:
-        """Put ``data`` at ``path`` in one durable step: temporary file, sync, rename, directory sync."""
+        """Replace ``path`` atomically and durably: write a temporary file, fsync, rename, and fsync the directory."""
         target = self._path(path)
         temporary = target.with_name(target.name + _TEMPORARY_SUFFIX)
         self._make_parent(target)
@@ -101,7 +101,7 @@ class OsFolder:
         _sync_folder(target.parent)
 
     def sync(self, path: str) -> None:
-        """Make all that the file holds durable, whoever wrote it."""
+        """Make the file's contents durable, regardless of which process wrote them."""
         descriptor = os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC)
         try:
             _sync_data(descriptor)
@@ -109,7 +109,7 @@ class OsFolder:
             os.close(descriptor)
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make the names in ``folder`` durable."""
+        """Make the directory entries of ``folder`` durable."""
         _sync_folder(self._path(folder))
 
     def remove(self, path: str) -> None:
@@ -123,7 +123,7 @@ class OsFolder:
         return OsFolder, (str(self._root),)
 
     def _make_parent(self, target: Path) -> None:
-        # Never the root: where it was moved or deleted, a new one would take what belongs to the old one.
+        # Never create the root. If it was moved or deleted, a new root would receive files that belong in the old one.
         if target.parent != self._root:
             _make_folder(target.parent)
 
@@ -135,11 +135,13 @@ class OsFolder:
 
 
 class OsDisk(OsFolder):
-    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root``, held until the close; made where it is missing.
+    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root``, which is locked until :meth:`close`.
+
+    The directory is created if it does not exist.
 
     Raises:
-        ConfigError: another process holds the directory.
-        OSError: the directory cannot be made or written.
+        ConfigError: Another process holds the lock.
+        OSError: The directory cannot be created or written.
     """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
@@ -156,39 +158,39 @@ class OsDisk(OsFolder):
             ) from error
 
     def stamp(self) -> str:
-        """Return what a copy does not share (see the port)."""
+        """Return a value that distinguishes this directory from its copies (see the port)."""
         try:
             return stamp_of(self._stamp_path)
         except FileNotFoundError:
-            # An older program made no such file, and went by the lock file's number and last change.
+            # Older releases created no stamp file. They used the inode number and ctime of the lock file.
             found = os.fstat(self._lock)
             return f"{found.st_ino:x}-{found.st_ctime_ns:x}"
 
     def is_in_place(self) -> bool:
-        """Say whether the directory is still where it was opened."""
+        """Return whether the directory is still at the path where it was opened."""
         try:
             return os.path.samestat(os.stat(self._root / _LOCK_NAME), os.fstat(self._lock))
         except FileNotFoundError:
             return False
 
     def restamp(self) -> str:
-        """Make the file anew that the stamp is of (see the port)."""
+        """Recreate the stamp file and return the new stamp (see the port)."""
         make_anew(self._stamp_path)
         return self.stamp()
 
     def close(self) -> None:
-        """Let another process have the directory."""
+        """Release the lock on the directory."""
         os.close(self._lock)
 
 
 class OsFolderAtRest(OsFolder):
-    """The directory ``root`` while no node holds it, to be read: until the close no node can take it.
+    """Read access to the data directory of a stopped node. A shared lock keeps nodes out until :meth:`close`.
 
-    Nothing is written, so a directory without a lock file, such as a copy, is not kept from a node that starts in it.
+    This class writes nothing. If the directory has no lock file, as a copy may not, a node can still start in it.
 
     Raises:
-        ConfigError: there is no such directory, or a node holds it.
-        OSError: it cannot be read.
+        ConfigError: The directory does not exist, or a running node holds the lock.
+        OSError: The directory cannot be read.
     """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
@@ -209,7 +211,7 @@ class OsFolderAtRest(OsFolder):
             ) from error
 
     def close(self) -> None:
-        """Let a node have the directory."""
+        """Release the lock, so that a node can use the directory."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -221,19 +223,19 @@ class OsAppendFile:
     def __init__(self, descriptor: int, fill_step_bytes: int, *, filled: int = 0) -> None:
         self._descriptor = descriptor
         self._offset = 0
-        # What lies before is on its way to the disk.
+        # Writeback has been started for all bytes before this offset.
         self._begun = 0
-        # Where the zeros end that lie ahead of the tail.
+        # The end of the zeros that are preallocated ahead of the tail.
         self._filled = filled
         self._fill = bytes(fill_step_bytes)
 
     @property
     def offset(self) -> int:
-        """Bytes written so far: where the next append lands."""
+        """The number of bytes written so far, which is the offset of the next append."""
         return self._offset
 
     def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end; a short write is continued."""
+        """Write all of ``data`` at the end of the file, continuing after a short write."""
         end = self._offset + len(data)
         if self._fill and end > self._filled:
             self._fill_ahead(end)
@@ -241,7 +243,7 @@ class OsAppendFile:
         self._offset = end
 
     def begin_sync(self) -> None:
-        """Let the disk begin to write the appended bytes (see the port)."""
+        """Start writeback of the appended bytes without waiting for it (see the port)."""
         begin_to_write_out(self._descriptor, self._begun, self._offset - self._begun)
         self._begun = self._offset
 
@@ -250,13 +252,13 @@ class OsAppendFile:
         _sync_data(self._descriptor)
 
     def cut_back(self, offset: int) -> None:
-        """Drop what lies after ``offset``, durably."""
+        """Truncate the file to ``offset`` and fsync it."""
         os.ftruncate(self._descriptor, offset)
         _sync_data(self._descriptor)
         self._offset = self._filled = self._begun = offset
 
     def close(self, *, keeps_fill: bool = False) -> None:
-        """Release the file without syncing (see the port)."""
+        """Close the file without an fsync (see the port)."""
         try:
             if self._filled > self._offset and not keeps_fill:
                 os.ftruncate(self._descriptor, self._offset)
@@ -264,12 +266,12 @@ class OsAppendFile:
             os.close(self._descriptor)
 
     def _fill_ahead(self, end: int) -> None:
-        """Fill the next step, after what ``end`` is about to overwrite."""
+        """Preallocate the next block of zeros, starting after the pending write that stops at ``end``."""
         start = max(self._filled, end)
         try:
             _write_all(self._descriptor, self._fill, start)
         except OSError:
-            # The fill only saves time. Where it does not fit, the data may still, and its own write says what is wrong.
+            # Preallocation is only an optimisation. The data may still fit, and otherwise its write reports the error.
             os.ftruncate(self._descriptor, max(self._filled, self._offset))
             self._fill = b""
             return
@@ -279,7 +281,8 @@ class OsAppendFile:
 def _take_lock(descriptor: int) -> None:
     """Lock the file, or raise BlockingIOError.
 
-    A process that was killed while it started a child leaves the lock to that for some milliseconds.
+    The call retries briefly. If a process is killed while it starts a child, the child keeps the lock for a few
+    milliseconds.
     """
     for _ in range(_LOCK_TRIES):
         with suppress(BlockingIOError):
@@ -304,7 +307,7 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
         _shorten(descriptor, found.st_size, size_bytes)
         size = min(found.st_size, size_bytes)
         for offset in range(0, size, _BLANK_STEP_BYTES):
-            # Syncs of other files would wait for longer steps.
+            # Use small steps, because larger ones would delay the fsyncs of other files.
             _write_all(descriptor, bytes(min(_BLANK_STEP_BYTES, size - offset)), offset)
             _sync_data(descriptor)
     finally:
@@ -312,7 +315,7 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
 
 
 def _empty(path: Path) -> None:
-    """Give back a large file's space, unless the file has another name, too, which may be in use."""
+    """Free a large file's space, unless the file has another hard link, which may be in use."""
     found = path.lstat()
     if found.st_size > _CUT_STEP_BYTES and found.st_nlink == 1:
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
@@ -323,15 +326,15 @@ def _empty(path: Path) -> None:
 
 
 def _shorten(descriptor: int, size_bytes: int, wanted_bytes: int) -> None:
-    """Cut a file back a bit at a time: a disk that is told of much free space at once holds up syncs of other files."""
+    """Truncate a file in steps, because freeing a lot of space at once delays the fsyncs of other files."""
     while size_bytes > wanted_bytes:
-        # At whole steps: a block that is cut in two would have to be written.
+        # Align to whole steps, because a partially truncated block would have to be rewritten.
         size_bytes = max((size_bytes - 1) // _CUT_STEP_BYTES * _CUT_STEP_BYTES, wanted_bytes)
         os.ftruncate(descriptor, size_bytes)
 
 
 def _make_folder(folder: Path) -> None:
-    """Make ``folder`` and its missing parents, each durable in its own parent."""
+    """Create ``folder`` and its missing parents, and fsync the parent of each new directory."""
     if folder.is_dir():
         return
     _make_folder(folder.parent)

@@ -1,8 +1,8 @@
-"""A thread whose open files do not count among those of its process.
+"""A thread with a private file descriptor table, which can open files when the process has no descriptors left.
 
-The threads of a process share one table of open files, and its limit. Where clients have filled it, nothing can be
-opened in it with certainty: ZeroMQ takes in the next client as soon as a place is free. On Linux a thread may leave
-that table for one of its own.
+The threads of a process share one descriptor table and its limit. Once client connections have filled the table, no
+open is certain to succeed, because ZeroMQ accepts the next client as soon as a slot is free. On Linux, a thread can
+unshare the table.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ _CLOSE_RANGE_UNSHARE = 2
 
 
 class SeparateFiles:
-    """Does work in such a thread, one piece at a time: some 60 µs more for each.
+    """Runs calls one at a time in a thread with a private descriptor table, at a cost of about 60 µs per call.
 
-    Where there is no close_range(2) (macOS, Linux before 5.9, glibc before 2.34) it is a thread like others, and
-    too many open files are an error there, too.
+    Without close_range(2) (macOS, Linux before 5.9, glibc before 2.34), the thread shares the process's table and can
+    also fail with "too many open files".
     """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "separate-files", initializer=_leave_the_table)
 
     def do(self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
-        """Return what ``work`` returns, or raise what it raises; a descriptor is of no use outside."""
+        """Call ``work`` in the thread and return or raise its outcome. Descriptors are valid only in that thread."""
         return self._thread.submit(work, *arguments).result()
 
 
 def _leave_the_table() -> None:
-    """Give the calling thread a table with the standard streams alone (close_range(2))."""
+    """Give the calling thread a private descriptor table that holds only the standard streams (close_range(2))."""
     close_range = getattr(ctypes.CDLL(None), "close_range", None)
     if close_range is not None:
         close_range(_AFTER_STANDARD_STREAMS, ctypes.c_uint(_LAST_DESCRIPTOR), _CLOSE_RANGE_UNSHARE)

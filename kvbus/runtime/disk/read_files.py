@@ -1,7 +1,8 @@
-"""Files that are open for reading: as many as the process can spare, the others are opened again when they are read.
+"""A bounded cache of file descriptors for reading. An evicted file is reopened on its next read.
 
-An engine reads from more tables than a process may have files open, and what it has open must leave room for sockets,
-the log and a worker's files. Clients that connect may take up even that; then files are read where no socket is.
+An engine may read from more tables than the process can keep open, and it must leave descriptors for sockets, the
+commit log and the worker's files. Client connections can use up even those. Files are then read in a thread that has a
+private descriptor table.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _TRIES = 8
 
 
 class Handle:
-    """An open file's descriptor, which the file and :class:`ReadFiles` share: -1 once one of them has closed it."""
+    """A file descriptor that is shared by a file and :class:`ReadFiles`. It is -1 after either one has closed it."""
 
     __slots__ = ("descriptor",)
 
@@ -29,11 +30,11 @@ class Handle:
 
 
 class ReadFiles:
-    """At most ``most`` open files; the one that was opened first is closed for the next one."""
+    """A cache of at most ``most`` open files, which evicts them in the order in which they were opened."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        # By descriptor, the oldest first.
+        # Keyed by descriptor, oldest first.
         self._open: OrderedDict[int, Handle] = OrderedDict()
         self._separate: SeparateFiles | None = None
 
@@ -44,8 +45,8 @@ class ReadFiles:
         """Open a regular file.
 
         Raises:
-            CorruptionError: the disk cannot read what it needs for that.
-            OSError: there is none of that name, or it cannot be opened.
+            CorruptionError: The disk reported an I/O error.
+            OSError: The file does not exist or cannot be opened.
         """
         try:
             return OsReadFile(self, path)
@@ -55,13 +56,13 @@ class ReadFiles:
             raise _damage(error, path, 0) from error
 
     def take(self, path: Path) -> Handle | None:
-        """Open ``path``, and close another one where there are too many; None where no more may be open."""
+        """Open ``path``, evicting a file if the cache is full. Return None if no descriptor is available."""
         try:
             descriptor = _open(path)
         except OSError as error:
             if error.errno not in _NO_MORE:
                 raise
-            # To close another one first would not help: the next client that connects may take its place.
+            # Closing another file first would not help, because a new client connection could take the free slot.
             return None
         while len(self._open) >= self._most:
             self._close_oldest()
@@ -69,7 +70,7 @@ class ReadFiles:
         return handle
 
     def read_separately(self, path: Path, offset: int, size: int) -> bytes:
-        """Return ``size`` bytes of the file from ``offset`` on, fewer at its end, though no more files may be open."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file, when no descriptor is available."""
         if self._separate is None:
             self._separate = SeparateFiles()
         try:
@@ -80,7 +81,7 @@ class ReadFiles:
             return self._read_in_anothers_place(path, offset, size, error)
 
     def _read_in_anothers_place(self, path: Path, offset: int, size: int, reason: OSError) -> bytes:
-        """Close other files for this one, which is not certain to help."""
+        """Evict other files to free a descriptor for this read. This can still fail."""
         for _ in range(_TRIES):
             self._close_oldest()
             handle = self.take(path)
@@ -94,16 +95,16 @@ class ReadFiles:
             _close(oldest)
 
     def release(self, handle: Handle) -> None:
-        """Close a file, unless it is closed."""
+        """Close a file, unless it is already closed."""
         if handle.descriptor >= 0:
             del self._open[handle.descriptor]
             _close(handle)
 
 
 class OsReadFile:
-    """A :class:`~kvbus.ports.disk.ReadFile` that is open while it is read; ``files`` may close it in between.
+    """A :class:`~kvbus.ports.disk.ReadFile` whose descriptor may be evicted by ``files`` between reads.
 
-    As long as it is in use its name must stay.
+    The file must keep its name while it is in use, because it is reopened by path.
     """
 
     __slots__ = ("__weakref__", "_files", "_handle", "_path", "size")
@@ -119,7 +120,7 @@ class OsReadFile:
         self._handle = files.take(path)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return ``size`` bytes from ``offset`` on, fewer at the file's end (see the port)."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file (see the port)."""
         path, handle = self._path, self._handle
         if path is None:
             raise OSError(EBADF, "The file is closed")
@@ -135,13 +136,12 @@ class OsReadFile:
             raise _damage(error, path, offset) from error
 
     def close(self) -> None:
-        """Release the file."""
         self._path = None
         if self._handle is not None:
             self._files.release(self._handle)
 
     def __del__(self) -> None:
-        # A table that counts no more is read as long as a scan holds on to it; nobody knows which one is the last.
+        # An obsolete table stays readable while any scan refers to it, and no scan knows that it is the last one.
         self.close()
 
 
@@ -150,15 +150,15 @@ def _damage(error: OSError, path: Path, offset: int) -> CorruptionError:
 
 
 def _open(path: Path) -> int:
-    """Return a descriptor of ``path``; a pipe of that name does not wait for a writer."""
+    """Open ``path`` for reading, without waiting for a writer if it is a named pipe."""
     return os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
 
 
 def _read(descriptor: int, offset: int, size: int) -> bytes:
-    # Not mmap: a bad sector is an error here, and would be the end of the process there.
+    # With pread, a bad sector raises an error. With mmap, it would kill the process.
     data = os.pread(descriptor, size, offset)
     while 0 < len(data) < size:
-        # The kernel reads at most 2 GiB at once; nothing more means the end.
+        # The kernel reads at most 2 GiB per call. An empty result means the end of the file.
         part = os.pread(descriptor, size - len(data), offset + len(data))
         if not part:
             break

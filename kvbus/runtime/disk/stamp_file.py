@@ -1,11 +1,12 @@
-"""The file that tells a data directory from its copies: each start makes it anew.
+"""The stamp file, which distinguishes a data directory from its copies. Every start of the node recreates it.
 
-Its number and the time of its making are what no tool that copies files can set, and what a new owner or mode leaves as
-they are. A copy of the directory has other ones; one that was written over the directory's own files brings a
-``node.json`` that names an older file. Hard links share the old file, which is touched before it goes.
+Copying tools cannot set a file's inode number or birth time, and a change of owner or mode preserves both. A copy of
+the directory therefore has different values. A copy that is restored over the directory's own files brings a
+``node.json`` that refers to an older stamp file. A copy made with hard links shares the old file, so that file is
+touched before it is removed.
 
-Where the file system does not tell when a file was made, the time of its last change stands in: there a ``chown`` of
-the directory looks like a copy of it.
+If the file system does not report birth times, the ctime is used instead. On such a file system, a ``chown`` of the
+directory looks like a copy.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ _BTIME_OFFSET, _STATX_BYTES = 80, 256
 
 
 def stamp_of(path: str) -> str:
-    """Return what identifies the file at ``path``.
+    """Return a string that identifies the file at ``path``.
 
     Raises:
-        FileNotFoundError: there is none.
+        FileNotFoundError: The file does not exist.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -39,7 +40,7 @@ def stamp_of(path: str) -> str:
 
 
 def make_anew(path: str) -> None:
-    """Put another file in the place of the one at ``path``; its name is durable when the folder is synced next."""
+    """Replace the file at ``path`` with a new one. The new entry is durable after the directory's next fsync."""
     with suppress(FileNotFoundError):
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -52,7 +53,7 @@ def make_anew(path: str) -> None:
 
 
 def _find() -> Callable[[int], int | None]:
-    """Return a call of statx(2), which only Linux has; elsewhere one that knows nothing."""
+    """Return a function that reads a file's birth time with statx(2), or always returns None outside Linux."""
     statx = getattr(ctypes.CDLL(None), "statx", None)
     if statx is None:
         return lambda descriptor: None

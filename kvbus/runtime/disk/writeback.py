@@ -1,4 +1,4 @@
-"""Beginning to write a file out without waiting for the disk."""
+"""Asynchronous writeback: start writing a file to disk without waiting for completion."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Callable
 from errno import EAGAIN, EINTR, EINVAL, ENOMEM, ENOSYS, EOPNOTSUPP, EPERM, ESPIPE
 
 _WRITE = 2
-"""``SYNC_FILE_RANGE_WRITE``: begin, and wait for nothing."""
+"""``SYNC_FILE_RANGE_WRITE``: start writeback and do not wait."""
 _HARMLESS = (EAGAIN, EINTR, EINVAL, ENOMEM, ENOSYS, EOPNOTSUPP, EPERM, ESPIPE)
-"""Not now, or not here: the sync does all of it."""
+"""Errors that mean that the call is temporarily unavailable or unsupported. The later fsync does all the work."""
 
 
 def _find() -> Callable[[int, int, int], None]:
-    """Return a call of sync_file_range(2), which only Linux has; elsewhere one that does nothing."""
+    """Return a wrapper for sync_file_range(2), or a function that does nothing outside Linux."""
     sync_file_range = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)
     if sync_file_range is None:
         return lambda descriptor, offset, size: None
@@ -28,10 +28,11 @@ def _find() -> Callable[[int, int, int], None]:
 
 
 begin_to_write_out = _find()
-"""Let the disk begin to write ``size`` bytes of a file from ``offset`` on, by its descriptor.
+"""Start writeback of ``size`` bytes at ``offset`` in the file with the given descriptor.
 
-Only a sync makes them durable, and waits for less then.
+The bytes are durable only after an fsync, but that fsync has less to wait for.
 
 Raises:
-    OSError: the bytes may be lost, and a later sync may not tell: ext4 drops what it finds no place for.
+    OSError: The bytes may be lost, and a later fsync may not report it. ext4 drops data for which it cannot allocate
+        space.
 """

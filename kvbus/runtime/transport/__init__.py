@@ -1,1 +1,1 @@
-"""The sockets of a node: clients, peers and gossip over ZeroMQ, and the faults that tests put on them."""
+"""A node's ZeroMQ sockets for clients, peers and gossip, and the fault injection that tests apply to them."""

@@ -1,7 +1,8 @@
-"""Who may connect to a node's ports: CURVE on every socket, and the ZAP handler that libzmq asks about each new peer.
+"""Authentication on a node's ports: CURVE on every socket, and a ZAP handler that checks each new connection.
 
-libzmq lets everybody in where a socket has no ZAP domain, or where no handler is there and the domain is not enforced:
-so both are always set. While a handler does not answer, a handshake waits until its own time is up.
+libzmq accepts every connection if a socket has no ZAP domain, or if there is no handler and the domain is not enforced.
+This module therefore always sets and enforces the domain. If the handler does not respond, the handshake waits until it
+times out.
 
 Sources: the ZAP specification (rfc.zeromq.org/spec/27), ``ZMQ_ZAP_ENFORCE_DOMAIN`` in zmq_setsockopt(3).
 """
@@ -23,7 +24,7 @@ from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, KeyPair, client
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _KEY_CHARACTERS = 40
 """A ZAP user id is a public key in Z85, followed by the serial number of the handshake."""
-# A connection that ends before its handshake is no refusal: health checks do that.
+# A connection that closes before its handshake does not count as rejected, because health checks do that.
 HANDSHAKE_FAILED = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 _REASONS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): "no key",
@@ -33,7 +34,7 @@ _OTHER = "protocol"
 _UNKNOWN = "unknown key"
 _LOGGED_A_SECOND = 10
 _LOOK_SECONDS = 0.95
-"""A little less than the second between two looks of an idle node."""
+"""Slightly less than the one-second poll interval of an idle node."""
 _A_NODE = Grant("a node", "admin")
 _WITHDRAWN = Withdrawn()
 
@@ -44,37 +45,43 @@ def handshake_serial(user_id: str) -> int:
 
 
 class Keys:
-    """The cluster's own keys: what a node shows, and takes from others.
+    """The cluster's CURVE key pairs, which a node presents to other nodes and accepts from them.
 
     Raises:
-        ConfigError: the file cannot be used.
+        ConfigError: The cluster's key file is unreadable or invalid.
     """
 
     def __init__(self, folder: Path) -> None:
         self.pairs = cluster_keys(folder)
-        # Its sockets keep the key that they were bound with.
+        # Sockets keep the key that they were bound with, so the node's own key is fixed.
         self._own = self.pairs[0]
 
     def follow(self, pairs: tuple[KeyPair, ...]) -> None:
-        """Take the keys that the file has by now; this node's own stays the same until it is started again."""
+        """Adopt the key pairs that are now in the file. This node's own key stays the same until it restarts."""
         self.pairs = (self._own, *(pair for pair in pairs if pair != self._own))
 
     def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
-        """Have ``socket`` ask the ZAP handler who may connect to ``port``, and let in nobody without its answer."""
+        """Make ``socket`` a CURVE server that accepts only connections that the ZAP handler approves for ``port``."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, self._own.secret)
         socket.setsockopt(zmq.ZAP_DOMAIN, port.encode())
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
     def show(self, socket: zmq.Socket[bytes], attempt: int = 0) -> None:
-        """Have ``socket`` connect as a node; while keys are replaced, the other one may have either."""
+        """Configure ``socket`` to connect with the node's credentials.
+
+        During key rotation the server may use any of the cluster's keys, so each ``attempt`` tries the next one.
+        """
         socket.setsockopt(zmq.CURVE_PUBLICKEY, self._own.public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, self._own.secret)
         socket.setsockopt(zmq.CURVE_SERVERKEY, self.pairs[attempt % len(self.pairs)].public)
 
 
 class Authenticator:
-    """The ZAP handler of one context, made before any socket is bound; it follows the key files."""
+    """The ZAP handler of one ZeroMQ context. It reloads the key files when they change.
+
+    It must be created before any socket is bound.
+    """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], folder: Path, log: Log) -> None:
         self.keys = Keys(folder)
@@ -87,32 +94,32 @@ class Authenticator:
         self._looked_at = 0.0
         self._to_log = _LOGGED_A_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
-        """How many connections were refused, by port and reason."""
+        """The number of rejected connections, by port and reason."""
         self._handler = context.socket(zmq.ROUTER)
         self._handler.setsockopt(zmq.LINGER, 0)
         self._handler.bind(_ZAP_ENDPOINT)
 
     def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
-        """Let only clients connect to ``socket`` where ``port`` is "client", else only nodes.
+        """Require authentication on ``socket``. The "client" port accepts clients and nodes, the others only nodes.
 
         The client socket has its own monitor, whose owner calls :meth:`handshake_failed`.
         """
         self.keys.guard(socket, port)
-        # Counters that are there from the start: what grows from nothing has no rate.
+        # Initialise the counters to zero, because Prometheus cannot compute a rate from the first sample of a series.
         self.refused.update(dict.fromkeys([(port, reason) for reason in (*_REASONS.values(), _OTHER, _UNKNOWN)], 0))
         if port != "client":
             self._monitors[port] = open_monitor(self._context, socket, port, HANDSHAKE_FAILED)
 
     def grant(self, user_id: str) -> Grant:
-        """Return what the connection with this ZAP user id may do now."""
+        """Return the current permissions of the connection with this ZAP user id."""
         return self._grant(user_id[:_KEY_CHARACTERS].encode()) or _WITHDRAWN
 
     def descriptors(self) -> list[int]:
-        """Return the descriptors that turn readable when somebody connects or was refused (edge-triggered)."""
+        """Return the edge-triggered descriptors that become readable when a connection arrives or is rejected."""
         return [int(socket.getsockopt(zmq.FD)) for socket in (self._handler, *self._monitors.values())]
 
     def watch(self, now: float, next_serial: Callable[[], int]) -> None:
-        """Answer waiting handshakes, count refused ones, and reload changed key files.
+        """Answer pending handshakes, count rejected ones, and reload changed key files.
 
         ``next_serial`` numbers each handshake that is accepted.
         """
@@ -130,12 +137,12 @@ class Authenticator:
         self._refuse(port, _REASONS.get(error, _OTHER))
 
     def close(self) -> None:
-        """Close the sockets of its own."""
+        """Close the handler socket and the monitors."""
         for socket in (self._handler, *self._monitors.values()):
             socket.close(0)
 
     def _grant(self, key: bytes) -> Grant | None:
-        # Nodes that are not members yet ask at the client port to be taken in.
+        # Nodes that are not yet members send their join request to the client port.
         return self._grants.get(key) or (_A_NODE if self._is_node(key) else None)
 
     def _is_node(self, key: bytes) -> bool:
@@ -164,7 +171,7 @@ class Authenticator:
             found = [(self._folder / name).stat() for name in (CLUSTER_FILE, CLIENTS_FILE)]
         except OSError:
             return []
-        # Mended rights leave the time as it was.
+        # Include the mode and owner, because correcting a file's permissions does not change its mtime.
         return [(each.st_mtime_ns, each.st_ino, each.st_size, each.st_mode, each.st_uid, each.st_gid) for each in found]
 
     def _follow_files(self) -> None:
@@ -175,7 +182,7 @@ class Authenticator:
         try:
             pairs, grants = cluster_keys(self._folder), client_grants(self._folder)
         except ConfigError as error:
-            # What was read before goes on to hold.
+            # The previously loaded credentials remain in effect.
             self._log("keys_not_read", {"reason": str(error)})
             return
         self.keys.follow(pairs)

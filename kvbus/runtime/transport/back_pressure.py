@@ -1,8 +1,8 @@
-"""Back-pressure on clients that send more than this node can do, on Linux.
+"""Back-pressure on clients that send requests faster than the node can process them (Linux only).
 
-ZeroMQ takes in whatever comes, and can neither pause nor end one connection (see sockets.py). The kernel can pause it:
-a socket filter drops what the client sends, so that its TCP sends it again later, and lets bare acknowledgements
-through, so that replies go on. The client loses nothing. Elsewhere clients are not slowed down.
+ZeroMQ accepts all incoming data and can neither pause nor close a single connection (see sockets.py). The kernel can
+pause one with a socket filter. The filter drops the client's data packets, which TCP retransmits later, so the client
+loses nothing. It lets pure ACKs through, so replies continue to flow. On other systems, clients are not throttled.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from time import monotonic
 import zmq
 
 PAUSE_SECONDS = 0.45
-"""TCP tries again after 0.2, 0.6 and 1.4 s. The second time it must get through, or heartbeats miss the client."""
+"""TCP retransmits after 0.2, 0.6 and 1.4 s. The second retransmission must pass, or the heartbeat times out."""
 _LONGEST_SECONDS = 2.0
 _LOOK_SECONDS = 0.02
 _SENDING_MS = 40
@@ -27,26 +27,27 @@ _MOST_CLIENTS = 32
 # Python has no names for these. Sources: asm-generic/socket.h, and struct tcp_info in linux/tcp.h.
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
 _TCP_INFO, _LAST_DATA_RECV_AT = 11, 52
-# Source: linux/filter.h. Each has an operation, two jumps and a value; a packet begins with its TCP header.
+# A classic BPF program. Each instruction has an opcode, two jump offsets and a value. A packet begins with its TCP
+# header. Source: linux/filter.h.
 _INSTRUCTIONS = (
-    (0x30, 0, 0, 12),  # A = the byte whose upper half is the header's length in words of 4 bytes
+    (0x30, 0, 0, 12),  # A = the byte whose upper half is the header length in 4-byte words
     (0x54, 0, 0, 0xF0),  # A &= 0xF0
     (0x74, 0, 0, 2),  # A >>= 2
     (0x07, 0, 0, 0),  # X = A
     (0x80, 0, 0, 0),  # A = the packet's length
-    (0x1D, 0, 1, 0),  # if A != X, skip one
-    (0x06, 0, 0, 0xFFFFFFFF),  # take it whole
-    (0x06, 0, 0, 0),  # drop it
+    (0x1D, 0, 1, 0),  # if A != X, skip the next instruction
+    (0x06, 0, 0, 0xFFFFFFFF),  # accept the whole packet
+    (0x06, 0, 0, 0),  # drop the packet
 )
 _CODE = create_string_buffer(b"".join(pack("=HBBI", *each) for each in _INSTRUCTIONS))
 _NO_DATA = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
 
 
 class BackPressure:
-    """Slows clients down until the node has caught up, each for two seconds at a time.
+    """Throttles clients until the node has caught up, each for two seconds at a time.
 
-    Each has a thread that pauses it whenever something comes: an event loop with so much to do comes round too rarely,
-    and one that waits for a disk would not end a pause in time.
+    Each throttled client has a thread that pauses the connection whenever data arrives. The event loop cannot do this.
+    When it is overloaded it polls too rarely, and while it waits for the disk it cannot lift a pause in time.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,7 @@ class BackPressure:
         self._threads: dict[bytes, Thread] = {}
 
     def slow_down(self, client: bytes, message: zmq.Frame) -> None:
-        """Slow down the client that sent this message."""
+        """Throttle the client that sent ``message``."""
         if sys.platform != "linux" or (client in self._threads and self._threads[client].is_alive()):
             return
         if len(self._threads) >= _MOST_CLIENTS:
@@ -66,13 +67,13 @@ class BackPressure:
         thread = Thread(target=self._pause_often, args=[connection], name="back-pressure", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # There may be no more threads.
+        except RuntimeError:  # The process may have reached its thread limit.
             connection.close()
         else:
             self._threads[client] = thread
 
     def end(self) -> None:
-        """Let all send as they like."""
+        """Stop throttling all clients."""
         self._caught_up.set()
 
     def _pause_often(self, connection: socket) -> None:
@@ -87,7 +88,7 @@ class BackPressure:
 
 
 def _connection(message: zmq.Frame) -> socket | None:
-    """Return a message's connection, with a descriptor of its own: ZeroMQ may close the other one at any time."""
+    """Return a message's TCP socket on a duplicate descriptor, because ZeroMQ may close its own at any time."""
     try:
         descriptor = os.dup(int(message.get(zmq.SRCFD)))
     except (OSError, zmq.ZMQError):
@@ -100,6 +101,6 @@ def _connection(message: zmq.Frame) -> socket | None:
 
 
 def _silent_ms(connection: socket) -> int:
-    """Return how long no data has come."""
+    """Return the number of milliseconds since the connection last received data."""
     info = connection.getsockopt(IPPROTO_TCP, _TCP_INFO, _LAST_DATA_RECV_AT + 4)
     return int.from_bytes(info[_LAST_DATA_RECV_AT:], sys.byteorder)

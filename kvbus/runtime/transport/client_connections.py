@@ -8,8 +8,8 @@ routing id only after a receive has reached the end of that pipe (``pipe_t::proc
 cannot reach a successor if the monitor is read between receiving and replying.
 
 Descriptors are reused too, and a connection's first request may be read after its descriptor has a new owner. In a
-secured cluster the serial number of the handshake tells the two apart. Without credentials there is no such number, so
-the closed connection counts as open until the new owner disconnects.
+secured cluster the serial number of the handshake distinguishes the two. Without credentials there is no such number,
+so the closed connection counts as open until the new owner disconnects.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ClientConnections:
         self._names = count()
         self._origins: dict[_Sender, ClientOrigin] = {}
         self._senders_by_descriptor: dict[int, list[_Sender]] = {}
-        # Their unread requests must keep the same name, which orders them after the earlier ones.
+        # The unread requests of a closed connection must keep its name, which orders them after its earlier requests.
         self._closed_senders: list[_Sender] = []
         self._closed_descriptors: set[int] = set()
         self._unreported: list[bytes] = []
@@ -76,7 +76,7 @@ class ClientConnections:
         return bool(self._closed_senders)
 
     def report_disconnects(self, tick: Tick) -> None:
-        """Add to ``tick`` the connections that have just closed, and closed ones whose node requests it carries."""
+        """Report closed connections in ``tick``: those that have just closed, and those with node requests in it."""
         for request in tick.node_requests:
             origin = request.call.origin
             if isinstance(origin, ClientOrigin) and origin.routing_id not in self.routes:
@@ -109,7 +109,7 @@ class ClientConnections:
         return origin
 
     def _register(self, sender: _Sender, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
-        """Name the connection whose first message this is."""
+        """Assign a name to a connection when its first message arrives."""
         self._read_monitor()
         origin = self._origins[sender] = ClientOrigin(b"%d" % next(self._names), False)
         descriptor = _source_descriptor(frame)

@@ -1,4 +1,4 @@
-"""The socket that clients talk to."""
+"""The client port: the socket on which a node receives client requests and sends replies."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
 from kvbus.wire.request_fields import leading_id
 
 _MESSAGES_A_TICK = 512
-# What a tick takes goes to each peer as one frame; one over 32 MiB would end the link. Shorter ticks let this node, its
-# peers and the client work at the same time; much shorter ones would sync too often.
+# The writes of one tick go to each peer as one frame, and a frame over 32 MiB would close the link. Short ticks let
+# this node, its peers and the client work in parallel, but much shorter ones would fsync too often.
 _OPERATIONS_A_TICK = 256
 _BYTES_A_TICK = 8 << 20
-# What ZeroMQ has taken in beyond a tick is held here, because its own queue has no bound (see sockets.py).
+# Requests that do not fit into a tick are moved to a bounded queue here, because ZeroMQ's receive queue is unbounded
+# (see sockets.py). These are the lower and upper limits of the time budget for one such pass.
 _HOLDING_SECONDS, _LONGEST_HOLDING_SECONDS = 0.004, 0.25
-# Clients take turns in ZeroMQ's queue: with the next one, whose sender is looked at, this makes a prime number.
+# The number of requests that are queued between two clock reads. One more request is then sampled for back-pressure.
+# ZeroMQ serves clients round-robin, so the total of 37 is prime to avoid sampling the same client every time.
 _LOOKS_AT_THE_CLOCK = 36
-# Most requests say what they are right after their id; others are found out when their reply is ready.
+# Most requests have their operation directly after the id. Other reads are detected when their reply is ready.
 _READ = re.compile(rb"\x62op(?:\x63get|\x64mget|\x64scan)")
 _OP_WITHIN_BYTES = 64
-# Plain integers: combining pyzmq's flag enums costs more than a frame's send.
+# These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _AT_ONCE = int(zmq.NOBLOCK)
 _AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _READABLE = int(zmq.POLLIN)
@@ -50,10 +52,11 @@ _TOO_MANY_WAIT = Refusal(
 
 
 class ClientPort:
-    """A ROUTER: requests in, replies out, in the shape the client used (REQ's empty delimiter or none).
+    """The ROUTER socket for clients. A reply uses the request's framing, with or without REQ's empty delimiter.
 
-    A client that does not read gets no more reads done, and what it asks is dropped once it has no room for the refusal
-    either: ZeroMQ has no way to end one connection, and a client would only connect again.
+    If a client does not read its replies, its read requests are rejected. When there is no room for the rejections
+    either, those requests are dropped. The connection stays open, because ZeroMQ cannot close a single connection and
+    the client would only reconnect.
     """
 
     def __init__(
@@ -65,7 +68,8 @@ class ClientPort:
         connections: ClientConnections,
     ) -> None:
         socket.copy_threshold = 0
-        # What tracks replies has a thread and sockets of its own; a large reply may find no more files for them.
+        # Start pyzmq's message tracker now. It needs a thread and sockets of its own, and no file descriptors may be
+        # left when the first large reply is sent.
         zmq.Frame(b"-", track=True, copy=False, copy_threshold=0)
         self._socket = socket
         self._send = plain_send(socket)
@@ -81,7 +85,7 @@ class ClientPort:
         self.dropped_replies_total = 0
 
     def receive(self) -> bool:
-        """Hand waiting requests to the intake, up to a bound; say whether more may be waiting."""
+        """Pass a bounded number of pending requests to the intake, and return whether more may be pending."""
         has_held = len(self._held) > 0
         drained = self._hold_what_waits() if has_held else self._take_what_waits()
         has_closed = self._connections.poll(is_drained=drained)
@@ -89,7 +93,7 @@ class ClientPort:
         return len(self._held) > 0 or has_sent or has_closed or not drained
 
     def _take_what_waits(self) -> bool:
-        """Hand one tick's requests to the intake and hold the rest. Return whether the socket is drained."""
+        """Pass one tick's requests to the intake and queue the rest. Return whether the socket is drained."""
         socket = self._socket
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
@@ -100,7 +104,7 @@ class ClientPort:
         try:
             for number in range(_MESSAGES_A_TICK):
                 routing_id = receive(_AT_ONCE)
-                # A ROUTER never has a routing id alone. A frame knows whether more follow; to ask costs more.
+                # A ROUTER always delivers a frame after the routing id. ``frame.more`` is cheaper than getsockopt.
                 frame = receive(_AT_ONCE, copy=False)
                 origin, body = origin_of(routing_id, frame), frame.bytes
                 if frame.more:
@@ -110,7 +114,7 @@ class ClientPort:
                     size += len(body)
                 if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
                     break
-                # One message is the usual case, and an exception costs three times a look.
+                # Usually there is only one message, and an exception costs three times as much as this check.
                 if number == 0 and not int(more(zmq.EVENTS)) & _READABLE:
                     return True
         except zmq.Again:
@@ -118,12 +122,12 @@ class ClientPort:
         return self._hold_what_waits()
 
     def _hold_what_waits(self) -> bool:
-        """Take over what ZeroMQ has received, for a bounded time; say whether that was all."""
+        """Move requests from ZeroMQ to the queue for a bounded time. Return whether the socket is drained."""
         socket, hold, receive, origin_of = self._socket, self._hold, self._socket.recv, self._connections.origin
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
         self._holding_at = begun = monotonic()
-        # A flood must not outrun a node whose ticks are long: three quarters of its time may go into this.
+        # A flood must not outpace a node whose ticks are long, so this may take three quarters of the node's time.
         ends = begun + min(max(_HOLDING_SECONDS, 3 * (begun - self._held_at)), _LONGEST_HOLDING_SECONDS)
         try:
             while self._holding_at < ends:
@@ -144,7 +148,7 @@ class ClientPort:
         return False
 
     def _hold_next_and_look(self) -> None:
-        """Take one more request, and slow its client down if that sends more than this node can do."""
+        """Queue one more request, and throttle its client if that client sends faster than the node can serve it."""
         socket, held, count = self._socket, self._held, len(self._held)
         routing_id = socket.recv(_AT_ONCE)
         frame = socket.recv(_AT_ONCE, copy=False)
@@ -154,7 +158,7 @@ class ClientPort:
             self._take_frames(origin, frame.bytes, self._hold)
         else:
             self._hold(origin, frame.bytes)
-        # With work for longer than a pause it loses no time by one.
+        # A client whose backlog is longer than a pause loses no time by being paused.
         too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
         # The descriptor of a closed connection may belong to another client by now.
         if too_many and client in self._routes and self._unread.is_connected(client):
@@ -171,7 +175,7 @@ class ClientPort:
             self._refuse(origin, body, _TOO_MANY_WAIT, self._holding_at)
 
     def _take_held(self) -> bool:
-        """Hand what was held to the intake, up to a tick's bound; say whether some of it was refused instead."""
+        """Pass at most one tick's queued requests to the intake. Return whether any were rejected instead."""
         held, intake, now = self._held, self._intake, monotonic()
         size = 0
         has_sent = False
@@ -187,12 +191,12 @@ class ClientPort:
         return has_sent
 
     def _has_to_read_first(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
-        """Refuse a read of a client that does not read, before it costs anything; say whether this was one."""
+        """Reject a read early if its client is not reading replies. Return whether it was rejected or dropped."""
         lost_at = self._unread.behind.get(origin.routing_id)
         if lost_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
             return False
         if lost_at and now - lost_at < _HOLDING_SECONDS:
-            # It has no room yet: ZeroMQ makes some when thousands of replies were read.
+            # The send queue is still full. ZeroMQ frees space only after thousands of replies have been read.
             self.dropped_replies_total += 1
             return True
         if not lost_at and self._unread.has_read(origin.routing_id):
@@ -201,7 +205,7 @@ class ClientPort:
         return True
 
     def _refuse(self, origin: ClientOrigin, body: bytes, refusal: Refusal, now: float) -> None:
-        """Answer a request that is not begun, as cheaply as it goes: a flood is to be refused faster than it comes."""
+        """Reject a request that has not started. This must be cheap, so that a flood is shed faster than it arrives."""
         request_id = leading_id(body)
         if request_id is None:
             self._intake.shed(origin, body)
@@ -214,7 +218,7 @@ class ClientPort:
             self._socket.send(refusal.reply_to(request_id), _AT_ONCE)
 
     def reply(self, call: Call) -> None:
-        """Send the reply; a client that has gone or does not read loses it."""
+        """Send the reply. It is dropped if the client has disconnected or its send queue is full."""
         origin = call.origin
         assert isinstance(origin, ClientOrigin), "modes answer peers themselves"
         if not self._begin_reply(origin):
@@ -235,9 +239,9 @@ class ClientPort:
             backlog.fresh_bytes = 0
 
     def _begin_reply(self, origin: ClientOrigin) -> bool:
-        """Send what comes before a reply's body; False if the client has gone, or no room for more replies.
+        """Send a reply's envelope. Return False if the client has disconnected or its send queue is full.
 
-        ZeroMQ looks for room at a message's first frame, and takes the others in any case.
+        ZeroMQ checks the high-water mark only at the first frame of a message and always accepts the remaining frames.
         """
         route = self._routes.get(origin.routing_id)
         if route is None:
@@ -259,7 +263,7 @@ class ClientPort:
         self._unread.lost(origin.routing_id, monotonic(), is_gone=is_gone)
 
     def _take_frames(self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]) -> int:
-        """Take a message that is not one frame: REQ's shape, or one to refuse. Return its size in bytes."""
+        """Receive a multipart message, which either has REQ framing or is rejected. Return its size in bytes."""
         rest: list[bytes] = []
         count, size = 1, len(first)
         while self._socket.getsockopt(zmq.RCVMORE):

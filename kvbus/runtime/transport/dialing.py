@@ -1,7 +1,7 @@
-"""Keeps a socket connected to the one address that it is for, where libzmq alone would not.
+"""Reconnection logic that keeps a socket connected to one address in the cases that libzmq does not handle.
 
-Host names are looked up outside of it. And after a ZMTP protocol error, such as that of a DEALER at a PUB, libzmq gives
-an endpoint up for good; it has to be connected anew.
+Host names are resolved outside libzmq. In addition, libzmq permanently abandons an endpoint after a ZMTP protocol
+error, such as a DEALER connecting to a PUB. The socket must then be connected again explicitly.
 """
 
 from __future__ import annotations
@@ -16,27 +16,28 @@ from zmq.utils.monitor import parse_monitor_message
 from kvbus.runtime.transport.sockets import Log, has_message
 from kvbus.system.dns import HostNames
 
-# How long an address has before the next one, or the same one again, is dialled. Doubled from round to round.
+# The time to wait for a connection before dialling the next address, or the same one again. It doubles every round.
 _FIRST_PAUSE_SECONDS = 2.0
 _FIRST_PAUSE_OF_MANY_SECONDS = 0.5
 _LONGEST_PAUSE_SECONDS = 4.0
 _MOST_DOUBLINGS = 3
-# An attempt is an event, too: a disconnect tells nothing of the connection that it ends, but what follows it does.
+# Connection attempts are monitored too. A disconnect event does not identify its connection, but the event that follows
+# it shows the socket's state.
 _EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_DELAYED
 
 ShowKey = Callable[[zmq.Socket[bytes], int], object]
-"""Sets the keys that a socket connects with; the number is that of its attempt."""
+"""A function that sets a socket's CURVE keys. Its second argument is the number of the connection attempt."""
 
 
 def no_key(socket: zmq.Socket[bytes], attempt: int) -> None:
-    """Connect in plain text."""
+    """Set no keys, so that the socket connects in plain text."""
 
 
 class Dialer:
-    """Connects ``socket`` to ``address`` (``tcp://host:port``), again and again while it has no connection.
+    """Connects ``socket`` to ``address`` (``tcp://host:port``) and retries while it has no connection.
 
-    The socket must have no other endpoint. libzmq knows one that it gave up by the place of an object that is gone, and
-    a disconnect would then hit the endpoint whose object took that place.
+    The socket must have no other endpoint. libzmq identifies an abandoned endpoint by the address of a freed object, so
+    a disconnect could close another endpoint whose object has reused that address.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Dialer:
         self._endpoints = [] if self._name else [address]
         self._connected_to = ""
         self._is_connected = False
-        # Since when the socket has or lacks a connection, or the last attempt was made.
+        # The time of the last change of the connection state, or of the last attempt.
         self._since = -inf
         self._attempts = 0
         self._is_held = False
@@ -63,11 +64,11 @@ class Dialer:
 
     @property
     def descriptor(self) -> int:
-        """The descriptor that turns readable when a connection comes or goes (edge-triggered)."""
+        """The edge-triggered descriptor that becomes readable when the socket connects or disconnects."""
         return int(self._monitor.getsockopt(zmq.FD))
 
     def events(self) -> list[bool]:
-        """Return what happened to the connection: True where one was made, False where there is none."""
+        """Return the pending connection events: True for an established connection, False for no connection."""
         happened: list[bool] = []
         while has_message(self._monitor):
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
@@ -75,9 +76,10 @@ class Dialer:
         return happened
 
     def watch(self, now: float, *, is_connected: bool, is_welcome: bool) -> bool:
-        """Dial if it is time to; say whether that was done, which ends any connection.
+        """Dial if an attempt is due, and return whether one was made. Dialling closes any existing connection.
 
-        A host name is looked up until the connection ``is_welcome``: its address may have become another node's.
+        A host name is resolved repeatedly until ``is_welcome`` is true, because its IP address may now belong to
+        another node.
         """
         if self._is_held:
             return False
@@ -98,9 +100,9 @@ class Dialer:
         return bool(self._endpoints)
 
     def is_there(self) -> None:
-        """Take note that the peer runs: dial at once, as it waits for answers over this socket.
+        """Dial immediately, because the peer is known to be running and is waiting for responses on this socket.
 
-        It may have come back under a new address.
+        The peer may have restarted with a new IP address.
         """
         if self._is_connected or self._is_held:
             return
@@ -110,12 +112,12 @@ class Dialer:
             self._dial(self._connected_to)
 
     def hold(self) -> None:
-        """End the connection and make no other one until ``release``."""
+        """Disconnect, and do not reconnect until :meth:`resume` is called."""
         self._is_held = True
         self._hang_up()
 
     def release(self) -> None:
-        """Connect again after ``hold``."""
+        """Connect again after :meth:`suspend`."""
         self._is_held = False
         self._since = -inf
         if self._endpoints:
@@ -128,7 +130,7 @@ class Dialer:
         self._socket.close(0)
 
     def _has_moved(self, now: float, is_welcome: bool) -> bool:
-        """Take over what the name stands for; say whether the socket's endpoint is none of that."""
+        """Refresh the host name's endpoints, and return whether the current endpoint is no longer among them."""
         if not is_welcome:
             self._names.look_up(self._name, now)
         self._endpoints = self._names.endpoints(self._name, self._port)

@@ -1,8 +1,9 @@
-"""All faults in force at one node, and the operations that set and end them. No socket is touched here.
+"""The injected network faults of one node, and the operations that add and clear them. This module does no I/O.
 
-A cut of either direction ends the link: at first frames vanish while it is up, and after the silence that the
-transport allows it is down until no end cuts it any more. That is what TCP makes of a one-way cut too: of a connection
-whose segments or acknowledgements are lost neither end hears in time, both drop it, and a new one needs both ways.
+A network partition in either direction takes the whole link down. At first, frames are lost while the link stays up.
+After the transport's heartbeat timeout, the link is down until both nodes have cleared the partition. TCP behaves the
+same way in a one-way partition. When segments or acknowledgements are lost, both ends time out and drop the connection,
+and a new connection needs both directions.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ Deliver = Callable[[NodeIndex, list[bytes]], object]
 
 
 def _nobody(peer: NodeIndex, frames: list[bytes]) -> None:
-    """Take frames that nobody wants: the port that would is not there yet."""
+    """Discard frames. This is the default until a port registers its own callback."""
 
 
 class Stream:
-    """The ways of one sort of traffic, by peer, and who takes the frames that arrive late."""
+    """The fault rules for one kind of traffic, by peer, and the callback that delivers its delayed frames."""
 
     def __init__(self) -> None:
         self.ways: dict[NodeIndex, FaultyWay] = {}
@@ -30,12 +31,17 @@ class Stream:
 
 
 class LinkFaults:
-    """The rules of one node, named ``me``, towards the others in ``names`` (all nodes by short id).
+    """The fault rules for the links between the node ``me`` and the other nodes in ``names`` (indexed by short id).
 
-    ``peers`` maps those others to their short ids. ``outgoing`` and ``incoming`` hold peer frames,
-    ``published`` gossip. ``is_active`` is all that a node looks at while it has no rules. ``cut_since`` holds the peers
-    to or from which everything is lost, with the time of the first such cut. ``alarm`` is called with the time at which
-    ``release`` is wanted next.
+    Attributes:
+        peers: The short id of each other node, by name.
+        outgoing: The rules for peer frames that this node sends.
+        incoming: The rules for peer frames that this node receives.
+        published: The rules for gossip that this node publishes.
+        is_active: Whether there are any rules. A node without rules checks only this flag.
+        cut_since: The peers that are partitioned from this node in either direction, with the time at which the first
+            such partition began.
+        alarm: A callback that receives the time at which :meth:`release` must next be called.
     """
 
     def __init__(self, me: str, names: Sequence[str], random: Random) -> None:
@@ -51,14 +57,14 @@ class LinkFaults:
         self._lost_before = 0
 
     def follow(self) -> None:
-        """Take up who is in ``names`` by now."""
+        """Rebuild ``peers`` from the current contents of ``names``."""
         self.peers = {name: NodeIndex(i) for i, name in enumerate(self._names) if name != self._me}
 
     def obey(self, op: str, fields: Mapping[str, object], now: float) -> dict[str, object]:
-        """Perform one ``admin.*`` operation; return the reply's fields, the rules in force after it.
+        """Apply one ``admin.*`` operation, and return the reply's fields, which list the rules now in force.
 
         Raises:
-            BadRequest: a field is missing or wrong.
+            BadRequest: A field is missing or invalid.
         """
         if op == "admin.heal":
             self._heal(now)
@@ -67,7 +73,7 @@ class LinkFaults:
         return {"rules": self.rules()}
 
     def rules(self) -> list[dict[str, object]]:
-        """Return every rule in force with what it has lost and holds on its way."""
+        """Return every rule in force, with the number of frames dropped and bytes delayed in its direction."""
         sides: tuple[tuple[End, Stream], ...] = (("sender", self.outgoing), ("receiver", self.incoming))
         found: list[dict[str, object]] = []
         for end, stream in sides:
@@ -81,7 +87,7 @@ class LinkFaults:
         return found
 
     def counters(self) -> dict[str, int]:
-        """Return how many rules are in force and how many peer frames were lost to rules."""
+        """Return the number of rules in force and the number of peer frames that rules have dropped."""
         ways = [*self.outgoing.ways.values(), *self.incoming.ways.values()]
         return {
             "fault_rules": sum(len(way.rules) for way in ways),
@@ -89,7 +95,7 @@ class LinkFaults:
         }
 
     def taken(self, stream: Stream, peer: NodeIndex, frames: Sequence[bytes], now: float) -> list[bytes]:
-        """Send ``frames`` through the rules of their way, if it has any; return what arrives at once."""
+        """Apply the stream's rules for ``peer``, if any, and return the frames to deliver immediately."""
         way = stream.ways.get(peer)
         if way is None:
             return [*frames]
@@ -99,7 +105,7 @@ class LinkFaults:
         return passing
 
     def release(self, now: float) -> None:
-        """Deliver what is due and let go of healed ways that are empty."""
+        """Deliver the delayed frames that are due, and discard the state of healed directions that hold no frames."""
         for stream in (self.outgoing, self.incoming, self.published):
             for peer, way in list(stream.ways.items()):
                 late = way.arrivals(now)

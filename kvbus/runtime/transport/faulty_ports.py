@@ -1,9 +1,9 @@
-"""The ports of a node whose links may be broken on purpose. Without ``[faults] enabled`` none of this is there.
+"""Peer and gossip ports with fault injection. They are used only if ``[faults] enabled`` is set.
 
-The real connections stay: what a cut does to them is acted. Once it has lasted as long as a real one's silence would
-take to be noticed, this node reports the link down, takes nothing more from the peer, and tells it with a refusal, so
-that the peer's link goes down even if nobody could tell the peer of the cut. A hello is neither sent nor answered over
-a cut, and so the link comes back when no end cuts it any more, by the handshake that every link begins with.
+A network partition is emulated while the real connections stay open. Once it has lasted for the heartbeat timeout, this
+node reports the link as down and ignores the peer's frames. It also sends the peer a refusal, so that the peer's link
+goes down even if the fault could not be configured on the peer. No hello is sent or answered during the partition. The
+link therefore recovers through the normal handshake once both nodes have cleared the partition.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 
 _REASON = "the link is cut on purpose; kvbus heal ends that"
-# As often as ZeroMQ tries to connect: the peer may be healed a little later than this node.
+# This matches ZeroMQ's reconnect interval. The peer may be healed slightly later than this node.
 _REHELLO_SECONDS = 0.1
 
 
 class FaultyPeerPort(PeerPort):
-    """Peer links that obey ``faults``; while there are none, one flag is looked at for each message and tick."""
+    """A peer port that applies ``faults``. Without active faults, it costs one flag check per message and per tick."""
 
     def __init__(
         self,
@@ -59,14 +59,15 @@ class FaultyPeerPort(PeerPort):
         self._silence_seconds = settings.heartbeat_timeout_ms / 1000
         self._watched_at = 0.0
         self._late: list[tuple[NodeIndex, bytes]] = []
-        # Peers whose link a cut has ended: until this node's hello is welcomed, until the peer's own is.
+        # Peers whose link was taken down by a partition. A peer stays in the first set until it accepts this node's
+        # hello, and in the second until this node accepts the peer's hello.
         self._ended: dict[NodeIndex, None] = {}
         self._unheard: dict[NodeIndex, None] = {}
         faults.outgoing.deliver = self._send_parts
         faults.incoming.deliver = self._receive_late
 
     def receive(self, tick: Tick) -> bool:
-        """Move link changes and waiting frames into ``tick``, those that were held and are due before all others."""
+        """Move link changes and pending frames into ``tick``. Delayed frames that are due come first."""
         if self._faults.is_active:
             self._faults.release(tick.now)
             tick.frames += self._late
@@ -74,15 +75,15 @@ class FaultyPeerPort(PeerPort):
         return PeerPort.receive(self, tick)
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
-        """Send what the rules let through; False only when the link is down or its queue is full."""
+        """Send the frames that the rules let through. Return False only if the link is down or its queue is full."""
         if self._faults.is_active and peer in self.sockets and self.sockets[peer].up:
             passing = self._faults.taken(self._faults.outgoing, peer, frames, monotonic())
             return self._send_parts(peer, passing)
-        # Named, because super() would cost more than the look at the flag, on the way of every message.
+        # Name the base class explicitly. On this hot path, super() would cost more than the flag check.
         return PeerPort.send(self, peer, frames)
 
     def watch(self, now: float) -> bool:
-        """Follow connections, handshakes and cuts; say whether a link changed."""
+        """Process connection events, handshakes and partitions. Return whether a link has changed."""
         self._watched_at = now
         for peer, since in self._faults.cut_since.items():
             if peer not in self.sockets:
@@ -129,7 +130,8 @@ class FaultyPeerPort(PeerPort):
         super()._admit(routing_id, sender, fills)
         link = self.sockets[sender]
         if link.connected and not link.up and self._watched_at - link.hello_at >= _REHELLO_SECONDS:
-            # The other end was healed; if this one was never told of the cut, nothing else says that it is over.
+            # The peer was healed. If the fault was never configured on this node, the peer's hello is the only sign
+            # that the partition is over.
             self._say_hello(sender, link, self._watched_at)
 
     def _down(self, peer: NodeIndex, reason: str) -> None:
@@ -150,9 +152,10 @@ class FaultyPeerPort(PeerPort):
 
 
 class FaultyGossipPort(GossipPort):
-    """Gossip that obeys ``faults``.
+    """A gossip port that applies ``faults``.
 
-    A publication does not say who sent it, so a receiver can only leave a publisher: that is done for cuts alone.
+    A published message does not identify its sender, so a receiver can only disconnect from a publisher. On the
+    receiving side, partitions are therefore the only faults that apply.
     """
 
     def __init__(
@@ -168,7 +171,7 @@ class FaultyGossipPort(GossipPort):
         faults.published.deliver = self._publish_late
 
     def publish(self, topic: bytes, frame: bytes) -> None:
-        """Publish ``frame`` as the rules towards the node that ``topic`` names let it through."""
+        """Publish ``frame``, subject to the fault rules for the node that ``topic`` names."""
         peer = self._faults.peers.get(topic.decode()) if self._faults.is_active else None
         if peer is None:
             super().publish(topic, frame)
@@ -177,7 +180,7 @@ class FaultyGossipPort(GossipPort):
             super().publish(topic, each)
 
     def receive(self, frames: list[bytes]) -> None:
-        """Append what arrived for this node, from publishers that no cut keeps away."""
+        """Append the gossip that has arrived from publishers that are not partitioned from this node."""
         if self._faults.is_active or self._left:
             self._follow_cuts()
         super().receive(frames)

@@ -1,4 +1,4 @@
-"""Publish and subscribe: the sender picks its receivers by the topic, which is the receiver's name."""
+"""The gossip transport, on ZeroMQ PUB/SUB. The topic of a message is the name of its receiver."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvbus.runtime.transport.sockets import has_message
 
 
 class Subscription:
-    """This node's SUB to one peer's PUB."""
+    """This node's SUB socket for one peer's PUB socket."""
 
     __slots__ = ("connected", "dialer", "socket")
 
@@ -21,9 +21,9 @@ class Subscription:
 
 
 class GossipPort:
-    """One PUB that is bound and a SUB for every peer's PUB, subscribed to this node's own name.
+    """One bound PUB socket, and one SUB socket per peer that subscribes to this node's name.
 
-    libzmq filters at the publisher, so a frame travels only to the node it is meant for.
+    libzmq filters at the publisher, so a frame is sent only to the node that it is meant for.
     """
 
     def __init__(self, publisher: zmq.Socket[bytes], *, topic: bytes) -> None:
@@ -32,27 +32,30 @@ class GossipPort:
         self._topic = topic
 
     def open(self, peer: NodeIndex, subscription: Subscription) -> None:
-        """Hear what ``peer`` publishes from here on."""
+        """Start receiving the gossip that ``peer`` publishes for this node."""
         subscription.socket.setsockopt(zmq.SUBSCRIBE, self._topic)
         self.subscriptions[peer] = subscription
 
     def shut(self, peer: NodeIndex) -> None:
-        """Leave ``peer``."""
+        """Close the subscription to ``peer``."""
         self.subscriptions.pop(peer).dialer.close()
 
     def publish(self, topic: bytes, frame: bytes) -> None:
-        """Publish ``frame``; whoever is not connected does not get it."""
+        """Publish ``frame``. A receiver that is not connected misses it."""
         self._publisher.send_multipart([topic, frame], zmq.NOBLOCK)
 
     def receive(self, frames: list[bytes]) -> None:
-        """Append what arrived for this node; topics that only begin with its name are somebody else's."""
-        # A PUB that is never asked anything keeps what each connection to it left behind.
+        """Append the frames that have arrived for this node.
+
+        Subscriptions match by prefix, so topics that merely begin with this node's name are skipped.
+        """
+        # A PUB socket frees the state of closed connections only when it is used.
         self._publisher.getsockopt(zmq.EVENTS)
         for subscription in self.subscriptions.values():
             self._receive_from(subscription.socket, frames)
 
     def watch(self, now: float) -> None:
-        """Follow the connections."""
+        """Process connection events, and reconnect where necessary."""
         for link in self.subscriptions.values():
             for is_connected in link.dialer.events():
                 link.connected = is_connected

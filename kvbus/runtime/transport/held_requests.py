@@ -1,7 +1,8 @@
-"""Requests that wait for their turn: a queue for each client, and the clients take turns.
+"""A bounded fair queue for client requests. Each client has its own queue, and clients are served round-robin.
 
-The room is for all clients together. When it is used up, a client that has little in it may still add to its own: one
-that floods the node does not shut the others out. That ends at twice the room: a new connection is a new client.
+All clients share one capacity limit. When the limit is reached, a client with few queued requests may still add more,
+so that one flooding client cannot lock out the others. This exception stops at twice the limit, because every new
+connection counts as a new client.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ OWN_BYTES = 1 << 20
 
 
 class HeldRequest(NamedTuple):
-    """A request's body, whose it is, and when it came (monotonic seconds)."""
+    """A queued request: its origin, its body and its arrival time in monotonic seconds."""
 
     origin: ClientOrigin
     body: bytes
@@ -26,7 +27,10 @@ class HeldRequest(NamedTuple):
 
 
 class HeldRequests:
-    """All requests that were received and not yet begun; each client with a queue stands in the turns once."""
+    """The requests that have been received but not yet started.
+
+    Each client with a non-empty queue appears exactly once in the round-robin order.
+    """
 
     def __init__(self) -> None:
         self._queues: dict[bytes, deque[HeldRequest]] = {}
@@ -38,7 +42,7 @@ class HeldRequests:
         return self._count
 
     def hold(self, request: HeldRequest) -> bool:
-        """Take a request in; False: there is no room for it."""
+        """Queue a request. Return False if there is no room for it."""
         client, size = request.origin.routing_id, len(request.body)
         queue = self._queues.get(client)
         if self._count >= ROOM_REQUESTS or self._bytes + size > ROOM_BYTES:
@@ -56,11 +60,11 @@ class HeldRequests:
         return True
 
     def oldest(self, client: bytes) -> float:
-        """Return when the client's oldest request came; there must be one."""
+        """Return the arrival time of the client's oldest request. The client must have a queued request."""
         return self._queues[client][0].since
 
     def take(self) -> HeldRequest:
-        """Return the oldest request of the client whose turn it is; there must be one."""
+        """Remove and return the oldest request of the next client in turn. The queue must not be empty."""
         client = self._turns.popleft()
         queue = self._queues[client]
         request = queue.popleft()

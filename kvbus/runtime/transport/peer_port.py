@@ -1,8 +1,8 @@
-"""The sockets that peers talk over: one ROUTER in, one DEALER out to each peer.
+"""The peer transport: one ROUTER socket for incoming data, and one DEALER socket per peer for outgoing data.
 
-A DEALER says hello on every new connection and sends data only once the peer has welcomed it. Data goes one way,
-and answers come on the peer's own DEALER: so a tick drains one socket, however many peers there are. The ROUTER takes
-data only from connections whose hello it accepted.
+A DEALER sends a hello on every new connection and sends data only after the peer's welcome. The ROUTER accepts data
+only from connections whose hello it has accepted. Data flows in one direction per connection, and responses come from
+the peer's own DEALER. A tick therefore drains a single socket, regardless of the number of peers.
 """
 
 from __future__ import annotations
@@ -33,22 +33,23 @@ from kvbus.wire.peer_frames import (
 )
 
 _MESSAGES_A_TICK = 512
-# Clients have their turn between ticks, so what one merges for peers is bounded; larger messages come one at a time.
+# This bounds the peer data that one tick merges, so that clients are served between ticks. Larger messages are
+# processed one per tick.
 _BYTES_A_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
-# Plain integers: combining pyzmq's flag enums costs more than a frame's send.
+# These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _AT_ONCE = int(zmq.NOBLOCK)
 _AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _REHELLO_SECONDS = 2.0
 _MAX_CONNECTIONS = 1024
-# Whoever reaches the port may say anything, but may not fill the log.
+# Any process that can reach the port can cause refusals, so their logging is rate-limited.
 _REFUSALS_LOGGED_A_SECOND = 10
 _THIS_NODE = ""
 _STRANGER = "?"
 
 
 class PeerSocket:
-    """This node's DEALER to one peer, and what keeps it connected."""
+    """This node's DEALER socket for one peer, and the dialer that keeps it connected."""
 
     __slots__ = ("connected", "dialer", "hello_at", "send", "socket", "up")
 
@@ -62,7 +63,7 @@ class PeerSocket:
 
 
 class PeerPort:
-    """All links of one node. ``changes`` collects ``(peer, is_up)`` until the next receive."""
+    """All peer links of one node. Link changes are collected as ``(peer, is_up)`` until the next :meth:`receive`."""
 
     def __init__(
         self,
@@ -85,9 +86,9 @@ class PeerPort:
         self._log = log
         self._on_known = on_known
         self._senders: dict[bytes, NodeIndex] = {}
-        # Why peers refuse this node, by their names, as long as the connection stands.
+        # The reason why the link to each peer was refused, by peer name. An entry lasts as long as the connection.
         self.refusals: dict[str, str] = {}
-        # What was logged last of each refusal: by whom, and of whom.
+        # The last logged reason for each pair of refusing node and refused node.
         self._logged_refusals: dict[tuple[str, str], str] = {}
         self._refusals_to_log = _REFUSALS_LOGGED_A_SECOND
         self._refilled_at = 0.0
@@ -95,21 +96,21 @@ class PeerPort:
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
-        # Whether a peer has said since the last tick that this node lacks what it had.
+        # Whether a handshake since the last tick has shown that this node has lost data and must be rebuilt.
         self.is_filling = False
-        # Whether one has said that this node is no member any more.
+        # Whether a peer has reported since the last tick that this node is no longer a member.
         self.has_left = False
         self.dropped_messages_total = 0
         self.refusals_total = 0
         self.sockets: dict[NodeIndex, PeerSocket] = {}
 
     def open(self, peer: NodeIndex, address: str) -> None:
-        """Keep a link to ``peer`` from here on."""
+        """Start maintaining a link to ``peer``."""
         socket = open_socket(self._context, zmq.DEALER, self._settings)
         self.sockets[peer] = PeerSocket(socket, self._dialer(socket, address))
 
     def shut(self, peer: NodeIndex) -> None:
-        """End the link to ``peer``, which has left or moved, and take nothing more from it."""
+        """Close the link to a peer that has left or moved, and accept no more data from it."""
         self._down(peer, "it has left or moved")
         self.sockets.pop(peer).dialer.close()
         self.refusals.pop(self._names[peer], None)
@@ -117,7 +118,7 @@ class PeerPort:
             del self._senders[routing_id]
 
     def receive(self, tick: Tick) -> bool:
-        """Move link changes and waiting frames into ``tick``, up to a bound; say whether more may be waiting."""
+        """Move link changes and a bounded number of frames into ``tick``. Return whether more may be pending."""
         if self._changes:
             tick.links, self._changes = self._changes, []
             tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
@@ -140,7 +141,7 @@ class PeerPort:
         size = 0
         for _ in range(_MESSAGES_A_TICK):
             routing_id = receive(_AT_ONCE)
-            # A ROUTER never has a routing id alone. A frame knows whether more follow; to ask costs more.
+            # A ROUTER always delivers a frame after the routing id. ``part.more`` is cheaper than getsockopt.
             part = receive(_AT_ONCE, copy=False)
             message = [part.bytes]
             while part.more:
@@ -162,9 +163,9 @@ class PeerPort:
         return True
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
-        """Send one multipart message; False when the link is down or its queue is full.
+        """Send one multipart message. Return False if the link is down or its queue is full.
 
-        A frame that the peer would not take is left out: it would end the link, and all that is under way with it.
+        An oversized frame is dropped, because the peer would close the link and lose everything in flight on it.
         """
         link = self.sockets.get(peer)
         if link is None or not link.up:
@@ -185,12 +186,12 @@ class PeerPort:
         return True
 
     def not_reached_by(self) -> list[str]:
-        """Return the peers that this node reaches and that have not come here since its start."""
+        """Return the peers that this node can reach but that have not connected to it since it started."""
         came = self._senders.values()
         return [self._names[peer] for peer, link in self.sockets.items() if link.up and peer not in came]
 
     def watch(self, now: float) -> bool:
-        """Follow connections and handshakes; say whether a link changed."""
+        """Process connection events and handshakes. Return whether a link has changed."""
         if now - self._refilled_at >= 1.0:
             self._refilled_at, self._refusals_to_log = now, _REFUSALS_LOGGED_A_SECOND
         for peer, link in self.sockets.items():
@@ -241,7 +242,7 @@ class PeerPort:
                 self._down(peer, "refused")
 
     def _take_welcome(self, peer: NodeIndex, link: PeerSocket, frame: bytes) -> None:
-        """Use a link whose other end accepts this node, if this node accepts it, too."""
+        """Process a peer's welcome, and mark the link as up if this node also accepts the peer."""
         name = self._names[peer]
         try:
             fills, hello = decode_welcome(frame)
@@ -261,7 +262,7 @@ class PeerPort:
         self._joined(name, fills)
 
     def _judge(self, hello: Hello) -> Refusal | None:
-        """Return why a peer is refused, or None; remember what is new about one that is accepted."""
+        """Return the reason for refusing a peer, or None. Persist any change in an accepted peer's identity."""
         before = self._handshake.known.get(hello.name)
         refusal = self._handshake.judge(hello)
         if refusal is None and self._handshake.known[hello.name] != before:
@@ -269,7 +270,7 @@ class PeerPort:
         return refusal
 
     def _joined(self, name: str, fills: bool) -> None:
-        """Take note that a peer has accepted this node, and knows that its data directory replaces another one."""
+        """Record that a peer has accepted this node. ``fills`` means that this node's data must be rebuilt."""
         self.refusals.pop(name, None)
         self._logged_refusals.pop((name, _THIS_NODE), None)
         if self._handshake.welcomed(fills):
@@ -277,7 +278,7 @@ class PeerPort:
         self.is_filling = self._handshake.filling
 
     def filled(self) -> None:
-        """Take note that this node has got back what its data directory lacked."""
+        """Record that this node's rebuild is complete."""
         self.is_filling = False
         self._handshake.filled()
         self._on_known()
@@ -304,7 +305,7 @@ class PeerPort:
             self._log("link_down", {"peer": self._names[peer], "reason": reason})
 
     def _greet(self, routing_id: bytes, first: bytes) -> None:
-        """Answer what comes over a connection without an accepted hello: welcome, or why not."""
+        """Answer a hello, or any message on a connection without an accepted hello, with a welcome or a refusal."""
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1
             self._refuse(routing_id, _STRANGER, Refusal("say hello first"))
@@ -323,7 +324,7 @@ class PeerPort:
         self._admit(routing_id, self._handshake.member(hello.name), self._handshake.is_to_fill(hello))
 
     def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
-        """Take data from this connection, and from no older one of the same member."""
+        """Accept data from this connection, and stop accepting it from the member's older connections."""
         if len(self._senders) >= _MAX_CONNECTIONS:
             self._senders.clear()
         for old in [known for known, member in self._senders.items() if member == sender]:
@@ -346,7 +347,7 @@ class PeerPort:
             self.dropped_messages_total += 1
 
     def _log_refusal(self, by: str, of: str, reason: str) -> None:
-        """Say once why a hello was refused."""
+        """Log why a hello was refused, unless the same reason was logged last time."""
         if self._logged_refusals.get((by, of)) != reason and self._refusals_to_log:
             self._refusals_to_log -= 1
             self._logged_refusals[by, of] = reason

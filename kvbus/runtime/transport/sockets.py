@@ -1,11 +1,14 @@
-"""ZeroMQ sockets with the settings that the defaults get wrong.
+"""Helpers that create ZeroMQ sockets and override the unsuitable defaults.
 
-LINGER 0: a close never hangs. IMMEDIATE 1 on DEALER: nothing queues for a peer that is not there. ROUTER_MANDATORY:
-a lost receiver is an error, not a silent drop. Heartbeats on both sides: a one-sided one black-holes a returning
-peer. MAXMSGSIZE and a small high-water mark for what is to be sent bound memory. There is none for what comes in:
-ZeroMQ 4.3.5 stops reading at it, and when the peer goes away then, the next heartbeat fails an assertion and ends the
-process. The port that clients reach has a budget of its own and back-pressure instead. CONNECT_TIMEOUT, HANDSHAKE_IVL
-and RECONNECT_IVL_MAX bound how long a half-open connection can pretend.
+- LINGER is 0, so closing a socket never blocks.
+- IMMEDIATE is set on a DEALER, so nothing is queued for a disconnected peer.
+- ROUTER_MANDATORY makes a send to a disconnected receiver an error rather than a silent drop.
+- Both sides send heartbeats. With heartbeats on one side only, a peer that reconnects is black-holed.
+- MAXMSGSIZE and a small send high-water mark bound memory use.
+- There is no receive high-water mark. ZeroMQ 4.3.5 stops reading at that mark, and if the peer then disconnects, the
+  next heartbeat fails an assertion and aborts the process. The client port has its own budget and back-pressure
+  instead.
+- CONNECT_TIMEOUT, HANDSHAKE_IVL and RECONNECT_IVL_MAX bound how long a half-open connection can persist.
 """
 
 from __future__ import annotations
@@ -21,14 +24,14 @@ from kvbus.errors import ConfigError
 
 Log = Callable[[str, dict[str, object]], None]
 _ZERO_COPY_RECV = 10
-"""pyzmq has no name for it."""
+"""The value of ZMQ_ZERO_COPY_RECV, for which pyzmq has no constant."""
 _READABLE = int(zmq.POLLIN)
 _EVENT = Struct("=HI")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SocketSettings:
-    """Times in ms, sizes in bytes, high-water mark (of what waits to be sent to one peer) in messages."""
+    """Socket options. ``high_water`` is the maximum number of messages that are queued for sending to one peer."""
 
     heartbeat_ms: int = 500
     heartbeat_timeout_ms: int = 1500
@@ -42,10 +45,12 @@ class SocketSettings:
 
 
 def open_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Create a context for any number of peers, whose sockets keep what waits in no more memory than it needs.
+    """Create a context that supports any number of peers and keeps the memory use of queued messages low.
 
-    Source: zmq_ctx_set(3), ZMQ_MAX_SOCKETS: 1023 by default, and a peer takes six. The most that libzmq allows costs
-    less than 1 MB. zmq.h, ZMQ_ZERO_COPY_RECV: with it each message that waits holds a whole read buffer of 8 KiB.
+    ZMQ_MAX_SOCKETS is 1023 by default, and each peer needs six sockets. Raising it to libzmq's maximum costs less than
+    1 MB. ZMQ_ZERO_COPY_RECV is disabled, because it makes each queued message hold a whole 8 KiB read buffer.
+
+    Source: zmq_ctx_set(3), zmq.h.
     """
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
@@ -55,7 +60,7 @@ def open_context() -> zmq.Context[zmq.Socket[bytes]]:
 
 
 def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: SocketSettings) -> zmq.Socket[bytes]:
-    """Create a socket of ``kind`` with every bound set."""
+    """Create a socket of type ``kind`` with all limits and timeouts set."""
     socket = context.socket(kind)
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.SNDHWM, settings.high_water)
@@ -79,7 +84,7 @@ def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: So
 
 
 def has_message(socket: zmq.Socket[bytes]) -> bool:
-    """Say whether a message waits; to be told by an exception that none does costs several times as much."""
+    """Return whether a message is pending. This is several times cheaper than catching ``zmq.Again``."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
 
 
@@ -97,7 +102,7 @@ def open_monitor(
 
 
 def monitor_events(monitor: zmq.Socket[bytes]) -> list[tuple[int, int]]:
-    """Return the waiting events, each with its value. Source: zmq_socket_monitor(3)."""
+    """Return the pending events, each with its value. Source: zmq_socket_monitor(3)."""
     events: list[tuple[int, int]] = []
     while has_message(monitor):
         events.append(_EVENT.unpack(monitor.recv_multipart(zmq.NOBLOCK)[0]))
@@ -105,15 +110,15 @@ def monitor_events(monitor: zmq.Socket[bytes]) -> list[tuple[int, int]]:
 
 
 def plain_send(socket: zmq.Socket[bytes]) -> Callable[[bytes, int], object]:
-    """Return the socket's compiled ``send``: the one around it, for draft sockets' options, doubles its time."""
+    """Return the socket's compiled ``send``. pyzmq's wrapper, which handles draft options, takes twice as long."""
     return super(zmq.Socket, socket).send if type(socket) is zmq.Socket else socket.send
 
 
 def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
-    """Bind to ``address``.
+    """Bind ``socket`` to ``address``.
 
     Raises:
-        ConfigError: the address is taken or is none of this machine's; the message names ``setting``.
+        ConfigError: The address is in use or does not belong to this machine. The message names ``setting``.
     """
     try:
         socket.bind(address)
@@ -128,17 +133,18 @@ def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
 def check_addresses(
     addresses: Mapping[str, str], guard: Callable[[zmq.Socket[bytes], str], object] = lambda socket, port: None
 ) -> None:
-    """See that each address, by the name of its setting, can be bound.
+    """Check that every address can be bound. ``addresses`` maps the names of settings to addresses.
 
-    ``guard`` makes a socket take the connections that it takes later: libzmq gives up whom it met with another key.
+    ``guard`` gives each probe socket the security settings that the real socket will have. This is necessary because a
+    peer's libzmq abandons an endpoint after it has met a different key there.
 
     Raises:
-        ConfigError: one cannot; the message names its setting.
+        ConfigError: An address cannot be bound. The message names its setting.
     """
     with ExitStack() as opened:
         context: zmq.Context[zmq.Socket[bytes]] = opened.enter_context(zmq.Context())
         for setting, address in addresses.items():
-            # All stay open until the last one is: no two may be the same.
+            # Keep all sockets open until the last one is bound, so that duplicate addresses are detected.
             socket = opened.enter_context(open_socket(context, zmq.ROUTER, SocketSettings()))
             guard(socket, setting)
             bind(socket, address, setting)

@@ -1,4 +1,4 @@
-"""Replies that ZeroMQ may still hold for clients: its high-water mark counts messages, and knows no bytes."""
+"""Byte accounting for replies that ZeroMQ may still hold, because its high-water mark counts only messages."""
 
 from __future__ import annotations
 
@@ -7,20 +7,25 @@ from collections import deque
 import zmq
 
 TRACKED_BYTES = 256 << 10
-"""ZeroMQ tells when a reply is gone, and so all before it, but that costs a thread's turn: asked once in so much."""
+"""One reply is tracked per this many bytes.
+
+ZeroMQ reports when a tracked reply, and therefore every earlier one, has been sent. Each report costs a thread switch.
+"""
 UNREAD_BYTES = 16 << 20
-"""What one client may leave unread before its reads are refused; whatever its size, one reply is let through."""
+"""The unread bytes per client above which its reads are rejected. A single reply of any size is always allowed."""
 _MOST_CLIENTS = 1024
 _STUCK_SECONDS = 1.0
 _REFUSALS = 1024
-"""Who takes no byte for so long and goes on asking after so many refusals gets none any more."""
+"""A client gets no further rejections after this many if it has also read nothing for ``_STUCK_SECONDS``."""
 
 
 class Backlog:
-    """Replies to one client.
+    """The replies to one client that may not have been sent yet.
 
-    ``fresh_bytes`` counts those after the last tracked one, ``tracked`` holds each tracked one with the bytes that
-    are gone when it is, and the time at which it was sent (monotonic seconds).
+    Attributes:
+        fresh_bytes: The size of the replies that follow the last tracked reply.
+        tracked: For each tracked reply, its tracker, the number of bytes that have been sent once it completes, and the
+            time at which it was queued (monotonic seconds).
     """
 
     __slots__ = ("_refusals", "fresh_bytes", "tracked")
@@ -31,7 +36,7 @@ class Backlog:
         self._refusals = 0
 
     def unread_bytes(self) -> int:
-        """Return how many bytes are not known to be gone."""
+        """Return the number of bytes that are not known to have been sent."""
         tracked = self.tracked
         while tracked and tracked[0][0].done:
             tracked.popleft()
@@ -39,23 +44,24 @@ class Backlog:
         return self.fresh_bytes + sum(waiting for _, waiting, _ in tracked)
 
     def takes_refusal(self, now: float) -> bool:
-        """Count a request that is refused; say whether there is any use in telling the client."""
+        """Count a rejected request, and return whether sending the rejection to the client is worthwhile."""
         self._refusals += 1
         if self._refusals <= _REFUSALS or not self.tracked or now - self.tracked[0][2] < _STUCK_SECONDS:
             return True
         return self.tracked[0][0].done
 
     def has_room(self, reply_bytes: int) -> bool:
-        """Say whether one more reply may wait."""
+        """Return whether a reply of this size may be queued."""
         unread_bytes = self.unread_bytes()
         return unread_bytes < TRACKED_BYTES or unread_bytes + reply_bytes <= UNREAD_BYTES
 
 
 class UnreadReplies:
-    """The backlogs of all clients.
+    """The reply backlogs of all clients.
 
-    ``behind`` names those that have to read before they are served again, with the time (monotonic seconds) at which
-    one had no room for a reply; 0 if it took the last one.
+    Attributes:
+        behind: The clients that must read their replies before they are served again. The value is the time (monotonic
+            seconds) at which a reply to the client was dropped, or 0 if the last reply was queued.
     """
 
     def __init__(self) -> None:
@@ -63,22 +69,22 @@ class UnreadReplies:
         self.behind: dict[bytes, float] = {}
 
     def of(self, client: bytes) -> Backlog:
-        """Return the client's backlog."""
+        """Return the client's backlog, creating it if necessary."""
         backlog = self._backlogs.get(client)
         if backlog is None:
             if len(self._backlogs) >= _MOST_CLIENTS:
-                # Clients come and go; ZeroMQ does not say which ones went.
+                # ZeroMQ does not report disconnects here, so drop the backlogs that have no tracked reply pending.
                 known = self._backlogs.items()
                 self._backlogs = {name: each for name, each in known if each.unread_bytes() and each.tracked}
             backlog = self._backlogs[client] = Backlog()
         return backlog
 
     def is_connected(self, client: bytes) -> bool:
-        """Say whether the last reply found the client's connection; what it sent may outlive that."""
+        """Return whether the client was connected at its last reply. Its requests can outlive the connection."""
         return client in self._backlogs
 
     def lost(self, client: bytes, now: float, *, is_gone: bool) -> None:
-        """Note that the client has gone, or has no room for replies: what it asks is not worth an answer."""
+        """Record that a reply was dropped because the client has disconnected or its send queue is full."""
         if is_gone:
             self._backlogs.pop(client, None)
         if len(self.behind) >= _MOST_CLIENTS:
@@ -86,7 +92,9 @@ class UnreadReplies:
         self.behind[client] = now
 
     def has_read(self, client: bytes) -> bool:
-        """Say whether a client that left too much unread has read half of it, and may ask again."""
+        """Lift the restriction on a client whose backlog is down to half the limit, and return whether it was
+        lifted.
+        """
         if self.of(client).unread_bytes() > UNREAD_BYTES // 2:
             return False
         del self.behind[client]

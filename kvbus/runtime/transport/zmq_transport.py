@@ -1,4 +1,4 @@
-"""ZeroMQ behind the transport port: client ROUTER, peer ROUTER and DEALERs, gossip PUB and SUB."""
+"""The ZeroMQ transport: a ROUTER for clients, a ROUTER and DEALERs for peers, and PUB/SUB for gossip."""
 
 from __future__ import annotations
 
@@ -32,12 +32,13 @@ from kvbus.wire.client_requests import Intake
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES
 
-# For each client; what is over it is lost, and PROTOCOL.md names the number.
+# The maximum number of queued replies per client. Further replies are dropped. PROTOCOL.md documents this number.
 _WAITING_REPLIES = 16_384
 _LAST_REPLIES_MS = 300
-# A request that is a little too large is told so; a larger one is not even read, and ZeroMQ ends its connection.
+# A request that exceeds the size limit by at most this much gets an error reply. A larger request is not read, and
+# ZeroMQ closes its connection.
 _TOLD_TOO_LARGE_BYTES = 1 << 20
-# No request waits for these connections, and each ping wakes two processes up.
+# Gossip uses slow heartbeats, because no request waits for these connections and each ping wakes up two processes.
 _GOSSIP = SocketSettings(message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000)
 _NO_FAULTS = (
     "this node does not break its links on purpose; start it with [faults] enabled = true in its configuration "
@@ -47,7 +48,7 @@ _NO_FAULTS = (
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Addresses:
-    """Where this node listens, as ZeroMQ end points."""
+    """The ZeroMQ endpoints on which this node listens."""
 
     client: str
     peer: str
@@ -55,14 +56,18 @@ class Addresses:
 
 
 class ZmqTransport:
-    """All sockets of one node. Nothing here blocks.
+    """All sockets of one node. No method blocks.
 
-    Between a link's ``up`` and its next ``down`` frames arrive in order, each at most once; what was under way when a
-    link went down may be lost, and nothing tells.
+    Between a link's ``up`` and its next ``down``, frames arrive in order and at most once. Frames that are in flight
+    when a link goes down may be lost without notice.
 
-    ``more_waits`` says that the last ``receive`` stopped at a bound: no descriptor will tell of what is left. With
-    ``faults_enabled`` clients may break its links on purpose. ``resolve`` looks host names up and may take its time.
-    ``keys`` is the folder of the cluster's keys; without one all is plain text.
+    Args:
+        faults_enabled: Whether clients may inject faults into this node's links.
+        resolve: The function that resolves host names. It may block.
+        keys: The directory of the cluster's credentials. If it is None, all traffic is in plain text.
+
+    Attributes:
+        more_waits: Whether the last :meth:`receive` may have left input behind. No descriptor will signal that input.
     """
 
     def __init__(
@@ -108,7 +113,7 @@ class ZmqTransport:
             raise
         self._me, self._topology = me, topology
         self._unauthorized_total = 0
-        # Those whom this node talks to, where it looks for them.
+        # The peer and gossip addresses of the members to which this node connects.
         self._addresses: dict[NodeIndex, tuple[str, str]] = {}
         names = self._names = [member.name for member in topology.members]
         self._faults = LinkFaults(names[me], names, Random()) if faults_enabled else None
@@ -131,10 +136,10 @@ class ZmqTransport:
         self.follow(lambda descriptor: None)
 
     def follow(self, forget: Callable[[int], object]) -> None:
-        """Talk to the members that the topology has by now; ``forget`` is told of descriptors before they close.
+        """Open and close links to match the current topology. ``forget`` receives each descriptor before it closes.
 
         Raises:
-            ConfigError: this process may not open so many sockets.
+            ConfigError: The process's limit on open files is too low for the required sockets.
         """
         self._handshake.renewed()
         self._names[:] = [member.name for member in self._topology.members]
@@ -169,12 +174,13 @@ class ZmqTransport:
             self._gossip.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
 
     def receive(self, tick: Tick) -> None:
-        """Move all that arrived into ``tick``, up to a bound."""
-        # Clients first: a write that a peer sent before theirs is then in the same tick, which stores it before them.
+        """Move a bounded amount of pending input into ``tick``."""
+        # Read clients first. A write that a peer sent before a client's write is then in the same tick, which stores it
+        # before the client's write.
         more_requests = self._clients.receive()
         self.more_waits = self._peers.receive(tick) or more_requests
         for call in self._intake.hand_over(tick):
-            # Its reply is sent after the last look at the socket and may swallow the sign of what comes next.
+            # This reply is sent after the socket's last poll, so it may consume the next edge-triggered notification.
             self.more_waits = True
             if isinstance(call.error, Overloaded):
                 self._metrics.shed_total += 1
@@ -188,18 +194,18 @@ class ZmqTransport:
             self._log_orders(tick.node_requests)
 
     def _log_orders(self, requests: Sequence[NodeRequest]) -> None:
-        """Log who changes something about the cluster."""
+        """Write an audit log entry for each admin request that changes the cluster."""
         for call in (request.call for request in requests):
             if call.op.startswith("admin.") and call.op != "admin.faults" and isinstance(call.origin, ClientOrigin):
                 name = call.origin.grant.name if call.origin.grant is not None else "?"
                 self._log("admin", {"client": name, "op": call.op})
 
     def reply(self, call: Call) -> None:
-        """Answer a client."""
+        """Send a reply to a client."""
         self._clients.reply(call)
 
     def send_peer(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
-        """Send one multipart message; False when the link is down."""
+        """Send one multipart message. Return False if the link is down or its queue is full."""
         return self._peers.send(peer, frames)
 
     def publish(self, topic: bytes, frame: bytes) -> None:
@@ -207,7 +213,7 @@ class ZmqTransport:
         self._gossip.publish(topic, frame)
 
     def obey(self, request: NodeRequest) -> None:
-        """Break or fix links on purpose as a client asks, and answer it."""
+        """Inject or clear link faults as a client requests, and send the reply."""
         call = request.call
         try:
             if self._faults is None:
@@ -221,19 +227,19 @@ class ZmqTransport:
         self.reply(call)
 
     def wake_by(self, alarm: Callable[[float], None]) -> None:
-        """Take what asks for a ``receive`` at a time (monotonic seconds): frames that a rule delays are due then."""
+        """Register a callback that schedules a :meth:`receive` at a monotonic time, when delayed frames are due."""
         if self._faults is not None:
             self._faults.alarm = alarm
 
     def watch(self, now: float) -> bool:
-        """Follow connections and handshakes; say whether a link changed."""
+        """Process connection events and handshakes. Return whether a link has changed."""
         if self._authenticator is not None:
             self._authenticator.watch(now, self._connections.next_serial)
         self._gossip.watch(now)
         return self._peers.watch(now)
 
     def is_settled(self) -> bool:
-        """Say whether all links are up and none is broken on purpose: only a descriptor brings news then."""
+        """Return whether all links are up and no fault is active. In that state, a descriptor signals every change."""
         return (
             (self._faults is None or not self._faults.is_active)
             and all(link.up for link in self._peers.sockets.values())
@@ -241,25 +247,25 @@ class ZmqTransport:
         )
 
     def gossip(self) -> list[bytes]:
-        """Return what was published to this node since the last call."""
+        """Return the gossip frames that have arrived since the last call."""
         frames: list[bytes] = []
         self._gossip.receive(frames)
         return frames
 
     def hot_descriptors(self) -> list[int]:
-        """Return the descriptors that turn readable when messages arrive or clients disconnect (edge-triggered)."""
+        """Return the edge-triggered descriptors that become readable when messages arrive or clients disconnect."""
         sockets = (self._client_socket, self._peer_socket)
         return [*(int(socket.getsockopt(zmq.FD)) for socket in sockets), self._connections.descriptor()]
 
     def rare_descriptors(self) -> list[int]:
-        """Return the descriptors of handshakes and connection monitors; gossip wakes nobody up."""
+        """Return the descriptors of handshakes and connection monitors. Gossip messages never wake the event loop."""
         links: list[Subscription | PeerSocket] = [*self._gossip.subscriptions.values(), *self._peers.sockets.values()]
         handshakes = [int(link.socket.getsockopt(zmq.FD)) for link in self._peers.sockets.values()]
         own = [] if self._authenticator is None else self._authenticator.descriptors()
         return own + handshakes + [link.dialer.descriptor for link in links]
 
     def counters(self) -> dict[str, int]:
-        """Return what was dropped."""
+        """Return the counters of dropped messages, rejections and injected faults."""
         return {
             "dropped_replies_total": self._clients.dropped_replies_total,
             "dropped_peer_messages_total": self._peers.dropped_messages_total,
@@ -269,25 +275,25 @@ class ZmqTransport:
         }
 
     def refused_connections(self) -> Mapping[tuple[str, str], int]:
-        """Return how many connections were refused because of their keys, by port and reason."""
+        """Return the number of connections that failed authentication, by port and reason."""
         return {} if self._authenticator is None else self._authenticator.refused
 
     def filled(self) -> None:
-        """Remember that this node has got back what its data directory lacked."""
+        """Record that this node's rebuild is complete."""
         self._peers.filled()
 
     def refusals(self) -> dict[str, str]:
-        """Return why links to peers were refused, by their names."""
+        """Return the reason why each refused link was refused, by peer name."""
         return dict(self._peers.refusals)
 
     def not_reached_by(self) -> list[str]:
-        """Return the peers that this node reaches and that have not come here since its start."""
+        """Return the peers that this node can reach but that have not connected to it since it started."""
         return self._peers.not_reached_by()
 
     def close(self) -> None:
-        """Close every socket; replies have a moment to leave, all else that was not sent yet is dropped.
+        """Close every socket. Queued replies get a short time to be sent, and all other unsent data is dropped.
 
-        Until then the client port stays open: unbinding it would also end the connections that replies are due on.
+        The client port stays bound until then, because unbinding it would close the connections that await replies.
         """
         self._peers.close()
         self._gossip.close()
