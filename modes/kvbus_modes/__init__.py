@@ -1,1 +1,1 @@
-"""The consistency modes of kvbus, as plug-ins: pure state machines behind the Mode port."""
+"""The consistency modes of kvbus. Each mode is a plug-in with a pure state machine that implements ``Mode``."""

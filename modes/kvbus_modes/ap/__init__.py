@@ -1,4 +1,7 @@
-"""The AP mode: quorums as targets or demands, explicit dots, siblings. ``MODE`` is what the registry loads."""
+"""The AP mode: Dynamo-style replication with strict or best-effort quorums, dotted version vectors and siblings.
+
+The plug-in registry loads ``MODE``.
+"""
 
 from kvbus_modes.ap.plugin import ApPlugin
 

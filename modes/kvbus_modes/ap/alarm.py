@@ -1,6 +1,7 @@
-"""When the open batches next want a look although nothing arrives: at a deadline, or to hedge a read.
+"""The timer for the deadlines and hedged reads of batches in flight.
 
-A look goes over all that is open. So what many batches want, each at an instant of its own, is put on a grid.
+When the timer fires, the mode sweeps all batches in flight. Wake-up times are therefore rounded up to a common
+interval, so that many batches share one sweep.
 """
 
 from __future__ import annotations
@@ -8,18 +9,18 @@ from __future__ import annotations
 from math import ceil, inf
 
 LOOK_SECONDS = 0.005
-"""The grid of most instants."""
+"""The interval to which most wake-up times are rounded up."""
 
 
 def on_grid(instant: float, step: float) -> float:
-    """Return the first multiple of ``step`` that is not before ``instant``; seconds."""
+    """Round ``instant`` up to a multiple of ``step``. Both are in seconds."""
     return ceil(instant / step) * step
 
 
 class Alarm:
-    """The earliest instant that any batch asked for; monotonic seconds, inf while none did.
+    """The earliest wake-up time that any batch has requested, in monotonic seconds, or infinity if there is none.
 
-    It is never late, and may be early: a batch that ends does not take its wish back.
+    The alarm never fires late. It may fire early, because a batch does not cancel its request when it completes.
     """
 
     __slots__ = ("at",)
@@ -28,6 +29,6 @@ class Alarm:
         self.at = inf
 
     def by(self, instant: float) -> None:
-        """Ask for a look at ``instant`` at the latest."""
+        """Request a sweep no later than ``instant``."""
         if instant < self.at:
             self.at = instant

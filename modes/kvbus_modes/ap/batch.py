@@ -1,15 +1,14 @@
-"""Operations that share replicas and options, from their start to the last answer.
+"""Quorum tracking for a batch, which is a group of operations with the same replicas and options.
 
-==========  ==========================================================================================
-verdict     when
-==========  ==========================================================================================
-``MET``     the nodes that answered satisfy the requirement
-``WAIT``    they do not yet, and those still awaited may
-``SHORT``   a demand can no longer be met; or targets are missed and nobody responsive is awaited
-==========  ==========================================================================================
+A batch has one of three outcomes at any time:
 
-Nodes are bits. ``answered``, ``lost`` and ``awaited`` are disjoint; an answer from a node that is not awaited any
-more changes nothing.
+- ``MET``: The nodes that have responded satisfy the quorum.
+- ``WAIT``: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
+- ``SHORT``: A strict quorum can no longer be reached, or a best-effort quorum is unmet and no responsive node is
+  awaited.
+
+Sets of nodes are bit masks. ``answered``, ``lost`` and ``awaited`` are disjoint. A response from a node that is no
+longer awaited is ignored.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from kvbus.errors import ClientError, Corrupt, NoQuorum
 from kvbus_modes.ap.alarm import LOOK_SECONDS, on_grid
 
 LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
-"""How long a batch that was answered still waits for its other nodes: what they owe, and how slow they are."""
+"""How long a batch waits for late responses after the reply, to track each link's outstanding requests and latency."""
 _STEP_SHARE = 0.05
-"""A deadline is kept to this part of itself, and to ``LOOK_SECONDS``."""
+"""The precision of a deadline, as a fraction of the timeout. It is never coarser than ``SWEEP_SECONDS``."""
 DAMAGED_THERE = "another node's copy is damaged, or not filled yet"
 FILLING = "this node's data directory is new or restored and not filled yet"
 MOVING = "a replica is still being moved or rebuilt"
@@ -35,7 +34,7 @@ _NO_COLUMNS = RequestColumns("", "", DEFAULT_OPTIONS)
 
 
 class Verdict(Enum):
-    """What a batch's tally says."""
+    """The state of a batch's quorum."""
 
     MET = "met"
     WAIT = "wait"
@@ -43,7 +42,7 @@ class Verdict(Enum):
 
 
 class Batch:
-    """The tally that reads and writes share."""
+    """The quorum state that reads, writes and scans have in common."""
 
     __slots__ = (
         "answered",
@@ -73,11 +72,11 @@ class Batch:
         self.awaited = 0
         self.lost = 0
         self.replied = False
-        # What is wrong with a replica's copy that cannot be read; empty where none was met.
+        # The reason why a replica could not be read, or the empty string if there was no such replica.
         self.damage = ""
 
     def too_few_copies(self) -> ClientError:
-        """Say that copies which are damaged, or not filled yet, leave too few others."""
+        """Return the error for a quorum that failed because replicas are corrupt, rebuilding or being moved."""
         intact = (self.answered | self.awaited).bit_count()
         if self.damage in (FILLING, MOVING):
             return NoQuorum(
@@ -90,7 +89,7 @@ class Batch:
         )
 
     def verdict(self, responsive: int) -> Verdict:
-        """Judge the tally; ``responsive`` are the nodes from which answers can be expected soon."""
+        """Evaluate the quorum. ``responsive`` is the mask of the nodes that are expected to respond soon."""
         if self.requirement.met_by(self.answered):
             return Verdict.MET
         if self.requirement.demanded:
@@ -98,7 +97,7 @@ class Batch:
         return Verdict.WAIT if self.awaited & responsive else Verdict.SHORT
 
     def take_answer(self, node: NodeIndex) -> bool:
-        """Move ``node`` from awaited to answered; False when it was not awaited."""
+        """Move ``node`` from ``awaited`` to ``answered``. Return False if it was not awaited."""
         bit = 1 << node
         if not self.awaited & bit:
             return False
@@ -107,7 +106,7 @@ class Batch:
         return True
 
     def take_loss(self, node: NodeIndex) -> bool:
-        """Move ``node`` from awaited to lost; False when it was not awaited."""
+        """Move ``node`` from ``awaited`` to ``lost``. Return False if it was not awaited."""
         bit = 1 << node
         if not self.awaited & bit:
             return False
@@ -116,16 +115,16 @@ class Batch:
         return True
 
     def take_losses(self, nodes: Iterable[NodeIndex]) -> int:
-        """Move those of ``nodes`` that are awaited to lost; return how many these were."""
+        """Move each awaited node in ``nodes`` to ``lost``, and return how many were moved."""
         return sum(map(self.take_loss, dict.fromkeys(nodes)))
 
     def retire(self, now: float) -> None:
-        """Let go of the operations, which were replied to; late answers are still counted, for a while."""
+        """Free the operations after the reply. Late responses are still counted for up to ``LINGER_SECONDS``."""
         self.columns = _NO_COLUMNS
         self.deadline = min(self.deadline, on_grid(now + LINGER_SECONDS - _LINGER_STEP_SECONDS, _LINGER_STEP_SECONDS))
 
     def release(self, links: Links) -> None:
-        """Stop waiting: the links to nodes still awaited owe one answer less."""
+        """Stop waiting, and cancel the outstanding request on the link to each awaited node."""
         awaited = self.awaited
         while awaited:
             node = (awaited & -awaited).bit_length() - 1

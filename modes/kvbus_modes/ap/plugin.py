@@ -1,4 +1,4 @@
-"""The AP mode's plug-in: what the registry knows of it."""
+"""The plug-in that registers the AP mode."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ class ApPlugin:
     operations = OPERATIONS
 
     def create(self, context: ModeContext) -> ApMode:
-        """Build the mode's machine."""
         return ApMode(context)
 
     def clock(self, token: bytes) -> dict[int, int]:
@@ -27,5 +26,8 @@ class ApPlugin:
         return Context.from_bytes(token).clock()
 
     def dots(self, token: bytes) -> Sequence[tuple[int, int, int, int]]:
-        """List a context for debugging: (server short id, epoch, first counter, last counter) of each run of dots."""
+        """Return each range of dots in a context as (server short id, epoch, first counter, last counter).
+
+        The result is meant for debugging.
+        """
         return [(*actor, first, last) for actor, first, last in Context.from_bytes(token).dots()]

@@ -1,7 +1,8 @@
-"""Keys that several nodes write at the same time.
+"""Tracking of contested keys, which several nodes are writing concurrently.
 
-A replica that lags has not seen the others' writes when it makes its own, and each of these costs everybody a merge. So
-who hears of it waits for all replicas with its next writes of these keys, and no queue of such work builds up.
+A lagging replica coordinates writes without having seen those of the other replicas, and each such write forces a merge
+on every replica. A coordinator that learns of the conflict therefore waits for all replicas on its next writes to these
+keys. This keeps a backlog of merges from building up.
 """
 
 from __future__ import annotations
@@ -12,23 +13,23 @@ MOST_KEYS = 1 << 16
 
 
 class ContestedKeys:
-    """Engine keys of which a replica kept other versions beside the last one that it was sent."""
+    """The engine keys for which a replica reported siblings of the last version that it was sent."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, None] = {}
 
     def add(self, keys: Iterable[bytes]) -> None:
-        """Remember ``keys``; where they are too many, all others are forgotten, which only makes them quicker."""
+        """Mark ``keys`` as contested. A full set is cleared first, which only makes writes to its keys wait less."""
         if len(self._keys) >= MOST_KEYS:
             self._keys.clear()
         self._keys.update(dict.fromkeys(keys))
 
     def has_one_of(self, keys: Iterable[bytes]) -> bool:
-        """Say whether one of ``keys`` is contested."""
+        """Return whether any of ``keys`` is contested."""
         return bool(self._keys) and not self._keys.keys().isdisjoint(keys)
 
     def remove(self, keys: Iterable[bytes]) -> None:
-        """Forget ``keys``: all replicas have the same versions of them."""
+        """Unmark ``keys``, because all replicas have the same versions of them."""
         if self._keys:
             for key in keys:
                 self._keys.pop(key, None)

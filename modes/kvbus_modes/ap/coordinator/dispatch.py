@@ -1,6 +1,6 @@
-"""From what clients ask for to who coordinates it: admission, demands, stand-ins, and the way to a replica.
+"""Dispatch of client requests: admission control, quorum selection, fallback nodes and forwarding.
 
-A node that owns the keys coordinates writes itself; any node coordinates reads and scans.
+A write is coordinated by a node that holds a replica of its key. Any node can coordinate reads and scans.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
 
 
 class Coordination:
-    """The coordinators of writes, reads, scans and forwarded operations, and their answers to clients."""
+    """The coordinator role of a node, which handles writes, reads, scans, forwarding and the replies to clients."""
 
     def __init__(
         self,
@@ -107,17 +107,17 @@ class Coordination:
         self.forwarding = Forwarding(links=links, answers=self.answers, alarm=alarm, topology=topology)
 
     def open(self, keyspace: Keyspace) -> None:
-        """Serve one more keyspace, or one with other settings."""
+        """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
         self._intake.open(keyspace.name, ServedKeyspace("ap", TOKEN, OPERATIONS))
 
     @property
     def is_open(self) -> bool:
-        """Whether anything waits for other nodes or the disk."""
+        """Whether any operation is waiting for another node or for the disk."""
         return bool(self.writes.open or self.reads.open or self.scans.open or self.forwarding.open)
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Ask other replicas what the reads and scans of this tick want to know."""
+        """Send the queued requests of this tick's reads and scans to the replicas."""
         if self.reads.unasked:
             self.reads.proceed(now, wall_ms, out)
         if self.scans.queue:
@@ -131,7 +131,7 @@ class Coordination:
         self.forwarding.links_lost(peers, now, out)
 
     def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Look at all that is open: for deadlines, and for peers that fell silent."""
+        """Check all batches in flight for expired deadlines and unresponsive peers."""
         self.writes.sweep(now, out)
         self.reads.sweep(now, wall_ms, out)
         self.scans.sweep(now, wall_ms, out)
@@ -150,7 +150,7 @@ class Coordination:
         )
 
     def start(self, columns: RequestColumns, now: float, wall_ms: int, out: Effects) -> None:
-        """Have each operation done by the coordinator of its kind, here or at a replica."""
+        """Start each read or write on this node, or forward it to a replica."""
         keyspace = self._keyspaces[columns.keyspace]
         admitted = self._admit(columns, now, out)
         if admitted is None:
@@ -158,7 +158,7 @@ class Coordination:
         columns = admitted
         if keyspace.conflicts == "newest" and columns.kind != "get":
             columns.contexts = [None] * len(columns.contexts)
-        # A write is sent to the writable replicas only, so those alone can meet its demand.
+        # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
         links = self._links
         alive, responsive = links.reachable() if columns.kind == "get" else links.writable(), links.responsive(now)
         for located in self._locators[columns.keyspace].locate(columns):
@@ -183,7 +183,7 @@ class Coordination:
                 self._forward(located, stale, now, out)
 
     def _admit(self, columns: RequestColumns, now: float, out: Effects) -> RequestColumns | None:
-        """Count operations as pending, shed those beyond the limit and return the others; None where none is left."""
+        """Count the operations as pending and shed those over the limit. Return the rest, or None if all were shed."""
         count = len(columns.calls)
         room = max(0, self._limits.pending_ops - self.answers.pending)
         self.answers.pending += count
@@ -196,7 +196,7 @@ class Coordination:
         return columns
 
     def _hand_over(self, located: Located, now: float, out: Effects) -> None:
-        """Have another replica coordinate what this one cannot: its copies are damaged, and not all others answer."""
+        """Forward writes to another replica, because the local records are corrupt and their repair has failed."""
         others = located.replicas.without(self._me)
         missing = self._topology.names(others.mask & ~self._links.responsive(now))
         error = Corrupt(
@@ -209,7 +209,7 @@ class Coordination:
             self.answers.fail(located.columns, error, 0.0, out)
 
     def _forward(self, located: Located, refusal: ClientError, now: float, out: Effects) -> None:
-        """Send clients' operations to a replica; those that a peer sent here go no further, but get ``refusal``."""
+        """Forward clients' operations to a replica. Operations that a peer already forwarded fail with ``refusal``."""
         columns = located.columns
         ours = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
         if len(ours) < len(columns.calls):
@@ -221,7 +221,6 @@ class Coordination:
             self.forwarding.start(self._new_batch(), coordinator, part, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
-        """Begin a scan."""
         keyspace = self._keyspaces[scan.keyspace]
         columns = RequestColumns("scan", scan.keyspace, scan.options)
         columns.calls, columns.slots, columns.keys = [scan.call], [0], [b""]
@@ -234,7 +233,10 @@ class Coordination:
             self.answers.fail(columns, error, 0.0, out)
 
     def serve_forward(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
-        """Coordinate for ``peer``: its request joins this tick's, after the reads."""
+        """Coordinate a request that ``peer`` forwarded.
+
+        It is added to this tick's requests and runs after the reads.
+        """
         forwarded = Tick(tick.now, tick.wall_ms)
         self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
         for call in self._intake.hand_over(forwarded):

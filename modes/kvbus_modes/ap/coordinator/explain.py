@@ -1,4 +1,7 @@
-"""``explain``: one get's way, along the textbook's headings. Source: PROTOCOL.md, "Explain"."""
+"""The ``explain`` option, which traces a get from the key's hash to the merged result.
+
+Source: PROTOCOL.md, "Explain".
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ Guarantee = Callable[[Batch, Keyspace], str]
 
 
 class Explainer:
-    """Draws what happened to a read batch as the reply's ``explain`` map."""
+    """Builds the reply's ``explain`` map from a read batch."""
 
     def __init__(self, me: NodeIndex, topology: Topology, guarantee: Guarantee) -> None:
         self._me = me
@@ -26,7 +29,7 @@ class Explainer:
     def explain(
         self, batch: ReadBatch, keyspace: Keyspace, merged: list[bytes | None], wall_ms: int
     ) -> dict[str, object]:
-        """Return the map for a batch's first key, as it is at ``wall_ms``."""
+        """Return the map for the batch's first key. TTLs are evaluated at ``wall_ms``."""
         topology, answers = self._topology, batch.answers
         h1 = key_hash(keyspace.name, batch.columns.keys[0])
         partition = partition_of(h1, topology.shift)

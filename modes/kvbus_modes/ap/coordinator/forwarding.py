@@ -1,7 +1,8 @@
-"""Writes that this node holds no copy of, or a damaged one, go to another replica: one hop, one client request a batch.
+"""Forwarding of writes to another coordinator, if this node has no replica of the key or a corrupt one.
 
-A forwarded batch has been sent to somebody, so a failure on the way is ``timeout``; it is never tried
-again elsewhere. What the coordinator refuses, definitely, is passed on.
+A write is forwarded at most once, and each batch is encoded as one client request. A batch that has been sent may have
+been applied. Any failure in transit is therefore reported as ``timeout``, and the batch is never retried on another
+node. Definite errors from the coordinator are relayed to the client.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ _HEAD_BYTES = 512
 _ITEM_OVERHEAD_BYTES = 5
 _STEP_SHARE = 0.02
 _DEADLINE_SHARE = 0.95
-"""More than the coordinator's own share, so that its answer to its own deadline can still be relayed."""
+"""Larger than the coordinator's share of the deadline, so that there is time to relay its timeout reply."""
 
 
 @dataclass(slots=True)
 class ForwardedBatch:
-    """Operations that ``peer`` coordinates for this node."""
+    """Operations that ``peer`` coordinates on behalf of this node."""
 
     peer: NodeIndex
     columns: RequestColumns
@@ -42,7 +43,7 @@ class ForwardedBatch:
 
 
 class Forwarding:
-    """All batches that wait for another node's coordination."""
+    """The forwarded batches that are in flight."""
 
     def __init__(self, *, links: Links, answers: Answers, alarm: Alarm, topology: Topology) -> None:
         self._links = links
@@ -53,7 +54,7 @@ class Forwarding:
         self._turn = 0
 
     def coordinator(self, replicas: ReplicaSet, now: float) -> NodeIndex | None:
-        """Choose a replica that can be reached; all parts of a batch go to one, in order."""
+        """Choose a reachable replica as the coordinator. All parts of a batch are sent to that replica, in order."""
         self._turn += 1
         candidates = self._links.candidates(replicas, self._turn, now)
         return candidates[-1] if candidates else None
@@ -61,7 +62,7 @@ class Forwarding:
     def start(
         self, batch_id: BatchId, peer: NodeIndex | None, columns: RequestColumns, now: float, out: Effects
     ) -> None:
-        """Send the operations to ``peer``, if there is one."""
+        """Send the operations to ``peer``, or fail them with ``no_quorum`` if ``peer`` is None."""
         if peer is None:
             error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
             self._answers.fail(columns, error, 0.0, out)
@@ -78,7 +79,7 @@ class Forwarding:
         """Relay the coordinator's reply.
 
         Raises:
-            PeerProtocolError: the reply is not one to this batch.
+            PeerProtocolError: The reply is malformed or does not match the batch.
         """
         batch = self.open.get(batch_id)
         if batch is None or batch.peer != node:
@@ -99,13 +100,13 @@ class Forwarding:
         self._answers.relay(columns, reply, now - batch.started, out)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
-        """Give up what ``nodes`` were asked to do."""
+        """Fail the batches that were forwarded to ``nodes``."""
         for batch_id, batch in list(self.open.items()):
             if batch.peer in nodes:
                 self._give_up(batch_id, batch, "the coordinator's link was lost", now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
-        """Give up what is past its deadline."""
+        """Fail the batches whose deadline has passed."""
         for batch_id, batch in list(self.open.items()):
             if now >= batch.deadline:
                 self._links.forgiven(batch.peer)
@@ -120,7 +121,7 @@ class Forwarding:
 
 
 def portions(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
-    """Cut the operations of one tick into requests that keep the limits of one."""
+    """Split the operations of one tick into requests that stay within the limits on size and key count."""
     chosen: list[int] = []
     room = limits.request_bytes - _HEAD_BYTES
     for index, texts in enumerate(zip(columns.keys, columns.values, columns.contexts, strict=True)):
@@ -135,7 +136,7 @@ def portions(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns
 
 
 def _answers(reply: Mapping[str, object], count: int) -> bool:
-    """Say whether a coordinator's reply has the shape that :meth:`Answers.relay` takes."""
+    """Return whether a coordinator's reply has the structure that :meth:`Replies.relay` expects."""
     if reply.get("ok") is not True:
         return isinstance(reply.get("error"), dict)
     tokens, errors, receipt = reply.get(TOKEN + "s"), reply.get("errors"), reply.get("receipt")
@@ -159,7 +160,7 @@ def _answers(reply: Mapping[str, object], count: int) -> bool:
 
 
 def _request_body(batch_id: BatchId, columns: RequestColumns) -> bytes:
-    """Encode the operations as an ``mput``; a null value is a delete."""
+    """Encode the operations as an ``mput``, in which a null value is a delete."""
     fields: dict[str, object] = {
         "id": 0,
         "op": "mput",

@@ -1,4 +1,4 @@
-"""From a batch's puts and deletes, and the records that their coordinator holds, to the records that it stores."""
+"""Creation of the records that a coordinator stores for a batch of puts and deletes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, live_count
 
 
 class NewVersions:
-    """Gives writes their dots, contexts and times."""
+    """Assigns a dot, a causal context and a timestamp to each write."""
 
     def __init__(
         self, *, replica: Replica, lease: EpochLease, answers: Answers, metrics: Metrics, sibling_cap: int
@@ -28,7 +28,10 @@ class NewVersions:
         self._sibling_cap = sibling_cap
 
     def make(self, located: Located, current: list[bytes | None], wall_ms: int, out: Effects) -> Versions:
-        """Make each operation's version; operations that fail are answered and left out."""
+        """Create a version for each operation.
+
+        Operations that fail get an error reply and are left out of the result.
+        """
         columns, keys = located.columns, located.engine_keys
         ttl_ms = columns.options.ttl_ms
         expiry_ms = None if ttl_ms is None else wall_ms + ttl_ms

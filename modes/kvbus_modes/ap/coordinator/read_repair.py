@@ -1,4 +1,4 @@
-"""Read repair: a replica whose answer was older gets the merged records, after the reply."""
+"""Read repair, which sends the merged records to replicas that returned stale ones. The reply does not wait for it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Records = Sequence[bytes | None]
 
 
 def joined_records(a: bytes | None, b: bytes | None) -> bytes | None:
-    """Merge what two replicas have at a key, if anything."""
+    """Merge two replicas' records for a key. None stands for an absent record."""
     if a is None or b is None:
         return b if a is None else a
     return merge(a, b)
@@ -21,9 +21,9 @@ def joined_records(a: bytes | None, b: bytes | None) -> bytes | None:
 def stale_answers(
     keys: Sequence[bytes], answers: Mapping[NodeIndex, Records], merged: Records
 ) -> Iterator[tuple[NodeIndex, list[bytes], list[bytes]]]:
-    """Yield each node whose answer lacked something, with the keys and merged records of that.
+    """Yield each node that returned stale records, with the affected keys and their merged records.
 
-    Equal columns are the same one, so nothing is compared where all answers were equal.
+    Equal responses share one list object, so no records are compared if all responses were equal.
     """
     for node, column in answers.items():
         if column is not merged:

@@ -1,7 +1,11 @@
-"""Gets: ask as many replicas as are needed, join the next one when one is lost or slow, merge the answers.
+"""The coordinator of gets: quorum reads with hedging and read repair.
 
-An answer may stop short, because a frame's bytes are bounded: what lies after the shortest one was not read. The call
-that the bytes were spent on gets ``too_large`` for its rest; calls that happened to come after it are read again.
+The coordinator queries as many replicas as the quorum needs and merges their responses. It queries another replica when
+one is unreachable or slow.
+
+A response may be truncated, because the size of a frame is limited. Keys beyond the end of the shortest response count
+as unread. The call that used up the space gets ``too_large`` for its remaining keys. The keys of later calls in the
+batch are read again.
 """
 
 from __future__ import annotations
@@ -46,9 +50,10 @@ Records = list[bytes | None]
 
 
 class ReadBatch(Batch):
-    """Keys asked of some replicas: what each answered, and when to ask another one.
+    """A quorum read in flight, with each replica's response and the time of the next hedged request.
 
-    ``spare`` are the replicas not asked yet, best last; ``asked_at`` holds when each peer was asked.
+    ``spare`` lists the replicas that have not been queried yet, with the best one last. ``asked_at`` holds the time at
+    which each replica was queried.
     """
 
     __slots__ = ("answers", "asked_at", "damaged", "hedge_at", "keys", "keyspace", "paths", "spare")
@@ -64,14 +69,14 @@ class ReadBatch(Batch):
         self.spare: list[NodeIndex] = []
         self.hedge_at = now
         self.damaged = 0
-        # With ``explain``: what each replica looked into for the first key.
+        # Each replica's read path for the first key, if ``explain`` was requested.
         self.paths: dict[NodeIndex, Mapping[str, object]] = {}
 
     def merged(self) -> Records:
-        """Join the answers, key by key, as far as the shortest one goes; equal columns are the same one."""
+        """Merge the responses key by key, up to the end of the shortest. Equal responses share one list object."""
         columns = list(self.answers.values())
         if len(columns) == 1:
-            # It may be this node's own copy, which no frame has cut short.
+            # The response may come from the local replica, where the frame size limit has not been applied.
             return that_fit(columns[0])
         joined = columns[0]
         for column in columns[1:]:
@@ -80,7 +85,7 @@ class ReadBatch(Batch):
         return joined
 
     def take_records(self, node: NodeIndex, records: Records) -> bool:
-        """Note what ``node`` answered; False when that is no answer to what was asked."""
+        """Record the response of ``node``. Return False if it is not a valid response to the request."""
         for column in self.answers.values():
             if column == records:
                 self.answers[node] = column
@@ -91,17 +96,17 @@ class ReadBatch(Batch):
         return True
 
     def is_damage(self, records: Records) -> bool:
-        """Say whether a peer's answer, which is none to all keys, names damaged copies."""
+        """Return whether a response that was not accepted is well-formed apart from marking records as unreadable."""
         return DAMAGED in records and len(records) <= len(self.keys) and all_sound(filter(None, records))
 
     def meet_damage(self, node: NodeIndex, damage: str) -> None:
-        """Count ``node`` as lost, because its copies are damaged."""
+        """Count ``node`` as lost, because it cannot read the records."""
         self.take_loss(node)
         self.damaged |= 1 << node
         self.damage = damage
 
     def retire(self, now: float) -> None:
-        """Let go of everything but the nodes that still owe an answer."""
+        """Free everything except the set of nodes that have not responded yet."""
         super().retire(now)
         self.keys, self.answers, self.spare = [], {}, []
 
@@ -136,7 +141,7 @@ class Reads:
         self._new_batch = new_batch
         self._me = links.me
         self.open: dict[BatchId, ReadBatch] = {}
-        # Those that nobody was asked for yet; they are not in ``open``.
+        # Batches that have not been sent to any replica yet. They are not in ``open``.
         self.unasked: deque[ReadBatch] = deque()
         self._turn = 0
 
@@ -149,11 +154,11 @@ class Reads:
         wall_ms: int,
         out: Effects,
     ) -> None:
-        """Ask the local copy and as many others as the requirement needs."""
+        """Query the local replica and as many others as the quorum needs."""
         self._ask(ReadBatch(self._new_batch(), located, requirement, now, keyspace=keyspace), now, wall_ms, out)
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Ask for the parts of batches that were answered in part; what these leave over waits for the next turn."""
+        """Start the batches that were split off from earlier reads. Batches split off now wait for the next tick."""
         for _ in range(len(self.unasked)):
             self._ask(self.unasked.popleft(), now, wall_ms, out)
         if self.unasked:
@@ -169,10 +174,10 @@ class Reads:
         wall_ms: int,
         out: Effects,
     ) -> None:
-        """Take a replica's answer; ``is_moving`` says why it may lack some records.
+        """Handle a replica's response. ``is_moving`` means that rebalancing or a rebuild made records unreadable.
 
         Raises:
-            PeerProtocolError: the answer is not one to what was asked; the replica counts as lost.
+            PeerProtocolError: The response does not match the request. The replica counts as lost.
         """
         batch = self.open.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
@@ -192,13 +197,13 @@ class Reads:
             raise PeerProtocolError("a READ_ANSWER holds sound records, one at least and no more than were asked for")
 
     def note_path(self, node: NodeIndex, batch_id: BatchId, path: Mapping[str, object]) -> None:
-        """Note what ``node`` looked into for a batch that is to be explained."""
+        """Record the read path of ``node`` for a batch that requested ``explain``."""
         batch = self.open.get(batch_id)
         if batch is not None and batch.columns.options.explain:
             batch.paths[node] = path
 
     def links_up(self, nodes: Sequence[NodeIndex]) -> None:
-        """Let batches that wait ask ``nodes`` too: an answer may be lost where a link is up at one end only."""
+        """Let waiting batches query ``nodes`` again. A response can be lost while a link is up at only one end."""
         for batch in self.open.values():
             for node in nodes:
                 if batch.lost >> node & 1 and not batch.replied:
@@ -207,7 +212,7 @@ class Reads:
                     self._alarm.by(batch.hedge_at)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
-        """Ask as many other replicas in every batch as it waits for of ``nodes``."""
+        """Query one more replica in each batch for each of ``nodes`` that the batch was waiting for."""
         for batch in list(self.open.values()):
             for node in nodes:
                 if node in batch.spare:
@@ -221,7 +226,7 @@ class Reads:
                 self._judge(batch, now, wall_ms, out)
 
     def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Join the next replica where one is slow; give up what is past its deadline."""
+        """Send hedged requests where a replica is slow, and time out the batches whose deadline has passed."""
         for batch in list(self.open.values()):
             if now >= batch.deadline:
                 if not batch.replied:
@@ -329,7 +334,7 @@ class Reads:
         if len(batch.answers) > 1:
             self._repair_stale(batch, records, out)
         if len(records) < len(batch.keys):
-            # One that is far from full stopped in front of a long record, which is read by itself.
+            # A response that is far from full stopped before a large record, which is then read separately.
             is_full = 2 * sum(map(len, filter(None, records))) >= READ_ANSWER_BYTES
             self._part_with_rest(batch, len(records), is_full, now, out)
         if batch.replicas.fallbacks and not knows_absence(batch.replicas, batch.answered) and None in records:
@@ -346,7 +351,7 @@ class Reads:
         self._answers.settle(batch, tokens, values, batch.keyspace, now, out)
 
     def _repair_stale(self, batch: ReadBatch, merged: Records, out: Effects) -> None:
-        """Write to each replica what its answer lacked; nobody waits for it."""
+        """Send each stale owner the merged records, without waiting for an acknowledgement."""
         owners = batch.replicas.owners
         answers = {node: column for node, column in batch.answers.items() if owners >> node & 1}
         for node, keys, records in stale_answers(batch.keys, answers, merged):
@@ -360,7 +365,10 @@ class Reads:
                 self._replica.merge_in(keys, records, payload, NO_DIGEST, out)
 
     def _part_with_unknown(self, batch: ReadBatch, records: Records, now: float, out: Effects) -> Records:
-        """Refuse the operations on keys that only an owner could call absent; return the records of the others."""
+        """Fail the reads of keys that no fallback node has, because only an owner can report a key as absent.
+
+        Return the records of the remaining keys.
+        """
         unknown = [index for index, record in enumerate(records) if record is None]
         self._answers.fail(batch.columns.select(unknown), no_copy(), now - batch.started, out)
         known = [index for index, record in enumerate(records) if record is not None]
@@ -368,7 +376,7 @@ class Reads:
         return [records[index] for index in known]
 
     def _meet_damage(self, batch: ReadBatch, node: NodeIndex, records: Records, damage: str) -> None:
-        """Have the keys whose copies at ``node`` are damaged asked for apart from the others, if there are others."""
+        """Count ``node`` as lost. If only some keys are unreadable there, retry them and the rest as two batches."""
         damaged = [index for index, record in enumerate(records) if record == DAMAGED]
         batch.meet_damage(node, damage)
         if len(damaged) < len(batch.keys):
@@ -384,7 +392,7 @@ class Reads:
         )
 
     def _part_with_rest(self, batch: ReadBatch, count: int, is_full: bool, now: float, out: Effects) -> None:
-        """Leave ``batch`` its first ``count`` operations, which were read."""
+        """Keep the first ``count`` operations, which were read, in ``batch``. Fail or retry the others."""
         columns, keys = batch.columns, batch.keys
         begin, total = count, len(keys)
         while is_full and begin < total and columns.calls[begin] is columns.calls[count - 1]:

@@ -1,4 +1,4 @@
-"""From batches to answered calls: tokens, errors, degraded marks, receipts."""
+"""Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _RETRY_AFTER_MS = 20
 
 
 class Answers:
-    """Settles operations; a call whose last operation is settled leaves as a reply.
+    """Completes operations, and sends the reply to a call when its last operation is complete.
 
-    ``pending`` counts the operations taken and not yet settled.
+    ``pending`` counts the operations that have been admitted and are not yet complete.
     """
 
     def __init__(self, links: Links, topology: Topology, reply_bytes: int, metrics: Metrics) -> None:
@@ -57,14 +57,14 @@ class Answers:
         now: float,
         out: Effects,
     ) -> None:
-        """Answer every open operation of ``batch`` with its token and, for reads, its values."""
+        """Complete every remaining operation of ``batch`` with its token and, for reads, its values."""
         columns = batch.columns
         self._observe(columns.kind, "ok", now - batch.started, len(columns.calls))
         if self.mark(batch, keyspace, now):
             self._metrics.degraded_total += len(columns.calls)
         call = columns.calls[0] if columns.calls and not columns.calls[0].is_divided else None
         if call is not None and call is columns.calls[-1] and len(call.tokens) == len(columns.calls):
-            # The batch is one whole call, which came in one frame: its columns are the answer as they are.
+            # The batch is exactly one call that arrived in one frame, so its columns are already the reply.
             call.tokens = list(tokens)
             if values is not None:
                 call.values = list(values)
@@ -86,7 +86,7 @@ class Answers:
                 self.finish(call, out)
 
     def fail(self, columns: RequestColumns, error: ClientError, waited: float, out: Effects) -> None:
-        """Answer every operation of ``columns`` with the same error."""
+        """Fail every operation of ``columns`` with the same error."""
         self._observe(columns.kind, error.code, waited, len(columns.calls))
         if error.code in ("no_quorum", "timeout"):
             self._metrics.quorum_failed(error.code, len(columns.calls))
@@ -94,12 +94,12 @@ class Answers:
             self._fail_slot(call, slot, error, out)
 
     def fail_one(self, columns: RequestColumns, index: int, error: ClientError, out: Effects) -> None:
-        """Answer one operation of ``columns`` with an error."""
+        """Fail one operation of ``columns``."""
         self._observe(columns.kind, error.code, 0.0, 1)
         self._fail_slot(columns.calls[index], columns.slots[index], error, out)
 
     def relay(self, columns: RequestColumns, reply: Mapping[str, object], waited: float, out: Effects) -> None:
-        """Answer forwarded operations with what their coordinator replied: tokens, errors, degraded, receipt."""
+        """Complete forwarded operations with their coordinator's tokens, errors, ``degraded`` flag and receipt."""
         tokens = cast("list[bytes | None]", reply[TOKEN + "s"])
         named = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
         errors = {index: error_from_map(error) for index, error in named}
@@ -118,9 +118,10 @@ class Answers:
                 self.finish(call, out)
 
     def guarantee(self, batch: Batch, keyspace: Keyspace) -> str:
-        """Say what the reply is worth: ``quorum`` only where primaries were demanded and must overlap.
+        """Return the consistency guarantee, which is ``quorum`` only if strict quorums of primaries must overlap.
 
-        A put with ``pw`` meets every later read with ``pr`` = the keyspace's R when pw + R > N; likewise a get.
+        A put with ``pw`` overlaps every later read whose ``pr`` is the keyspace's R, provided that pw + R > N. The same
+        rule applies to a get, with ``pr`` and the keyspace's W.
         """
         options, n, dc = batch.columns.options, len(batch.replicas.nodes), self._links.dc
         if options.pw is not None and options.pw + needed_for(keyspace.r, batch.replicas, dc) > n:
@@ -130,9 +131,9 @@ class Answers:
         return "eventual"
 
     def mark(self, batch: Batch, keyspace: Keyspace, now: float) -> bool:
-        """Note in each call what ``batch`` is worth: degraded, the receipt. Return whether it is degraded.
+        """Set the ``degraded`` flag and the receipt on each call of ``batch``. Return whether the batch is degraded.
 
-        A demand below the keyspace's own R or W is degraded where this side could not have met those either.
+        A strict quorum below the keyspace's R or W is degraded if too few replicas are responsive to reach that R or W.
         """
         acks, replicas = batch.answered.bit_count(), batch.replicas
         degraded = not batch.requirement.met_by(batch.answered)
@@ -169,11 +170,11 @@ class Answers:
 
 
 def note_lives(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
-    """Have the answers tell how long the values in ``records`` live on."""
+    """Add the remaining TTLs of the values in ``records`` to the replies."""
     for call, slot, record in zip(columns.calls, columns.slots, records, strict=True):
         call.note_lives(slot, remaining_lives(record, wall_ms, newest) if record else [])
 
 
 def overloaded() -> Overloaded:
-    """Say that the node takes no more operations for now."""
+    """Return the error for operations that are shed because the node is overloaded."""
     return Overloaded("the node has too many operations in flight", details={"retry_after_ms": _RETRY_AFTER_MS})

@@ -1,10 +1,14 @@
-"""Scans: run by run of partitions with the same replicas, each in key order.
+"""The coordinator of scans.
 
-A replica answers with a prefix of its sorted range; what lies after the shortest answer's last key is not known to
-be complete, so a page only ever takes what lies before that frontier and goes on from there.
+A scan proceeds in *runs*. A run is a sequence of consecutive partitions with the same replicas, and each partition is
+read in key order.
 
-Deleted keys cost time and give nothing, so the work is bounded three times: in an answer, in a tick, whose rest waits
-for the next one, and in a page, which ends early, with a cursor, where it takes too long.
+A replica returns a prefix of the sorted range. The *frontier* is the lowest last key among the truncated responses.
+Results beyond it may be incomplete, so a page takes only the keys up to the frontier and continues from there.
+
+Tombstones take time to read and produce no results, so the work is limited at three levels. Each response has a limit.
+Each tick has a limit, and the remaining work waits for the next tick. A page that takes too long is returned early,
+with a cursor.
 """
 
 from __future__ import annotations
@@ -37,14 +41,14 @@ from kvbus_modes.ap.versions.siblings import merge, read
 _TICK_WORK = 1024
 _ITEM_OVERHEAD_BYTES = 32
 _PAGE_SHARE = 0.5
-"""A page that has used this part of its time ends with the run it is in; the rest of the time is for that run."""
+"""A page that has used this fraction of its timeout starts no further run. The rest is left for the current run."""
 
 Resolve = Callable[[ReplicaSet], Requirement]
-"""Says what the request requires of one run's replicas."""
+"""Returns the quorum that the request needs from the replicas of one run."""
 
 
 class ScanBatch(Batch):
-    """One page under way: the run of partitions being asked, and what earlier runs gave."""
+    """A scan page in flight, with the current run of partitions and the results of earlier runs."""
 
     __slots__ = (
         "answers",
@@ -71,16 +75,19 @@ class ScanBatch(Batch):
     answers: dict[NodeIndex, Range]
     found: list[tuple[bytes, list[bytes]]]
     lives: list[list[int | None]]
-    """How long the values found live on, where that was asked for."""
+    """The remaining TTLs of the values found, if the request asked for them."""
     size: int
     stride: int
-    """Grows while a page goes on in one run, so that a long row of deleted keys takes few questions."""
+    """A multiplier for the request limit. It grows within one run, so that many tombstones take few round trips."""
     queued: bool
-    """The next run waits for its turn; the tally is still the last one's, and nobody is to judge it."""
+    """Whether the next run is queued. The quorum state is then that of the previous run and must not be evaluated."""
     resolve: Resolve
 
     def begin_run(self, id: BatchId, replicas: ReplicaSet, requirement: Requirement) -> None:
-        """Forget the last run's tally; under another id, so that its late answers are not taken for this one's."""
+        """Reset the quorum state.
+
+        The new ``id`` keeps late responses to the previous run from counting for this one.
+        """
         self.id = id
         self.replicas = replicas
         self.requirement = requirement
@@ -88,7 +95,7 @@ class ScanBatch(Batch):
         self.answers = {}
 
     def is_late(self, now: float) -> bool:
-        """Say whether the page should end where it is."""
+        """Return whether the page has used so much time that it should be returned now."""
         return now - self.started >= _PAGE_SHARE * (self.deadline - self.started)
 
 
@@ -117,7 +124,7 @@ class Scans:
         self._new_batch = new_batch
         self._me = links.me
         self.open: dict[BatchId, ScanBatch] = {}
-        # Those of ``open`` whose next run is to begin; in the order of their turns.
+        # The batches in ``open`` that are waiting to start their next run, in FIFO order.
         self.queue: deque[ScanBatch] = deque()
         self._work = 0
         self._turn = 0
@@ -130,10 +137,10 @@ class Scans:
         resolve: Resolve,
         now: float,
     ) -> None:
-        """Take a page in, after the request's cursor; :meth:`proceed` begins it.
+        """Queue a page that starts at the request's cursor. :meth:`proceed` starts reading it.
 
         Raises:
-            BadRequest: the cursor is none of this cluster's.
+            BadRequest: The cursor was not issued by this cluster.
         """
         replicas = self._topology.groups[0]
         batch = ScanBatch(self._new_batch(), columns, replicas, resolve(replicas), now)
@@ -145,7 +152,7 @@ class Scans:
         self._enqueue(batch)
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Begin the runs whose turn it is, as many as one tick may carry; the others wait for the next tick."""
+        """Start queued runs up to the work limit of one tick. The others wait for the next tick."""
         self._work = 0
         while self.queue and self._work < _TICK_WORK:
             batch = self.queue.popleft()
@@ -159,10 +166,10 @@ class Scans:
     def answered(
         self, node: NodeIndex, batch_id: BatchId, found: Range, is_moving: bool, now: float, wall_ms: int, out: Effects
     ) -> None:
-        """Take a replica's answer; ``is_moving`` says why it may not be able to say.
+        """Handle a replica's response. ``is_moving`` means that rebalancing or a rebuild made the range unreadable.
 
         Raises:
-            PeerProtocolError: the answer is not one to what was asked; the replica counts as lost.
+            PeerProtocolError: The response does not match the request. The replica counts as lost.
         """
         batch = self.open.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
@@ -186,14 +193,14 @@ class Scans:
             )
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
-        """Ask the next replicas in place of ``nodes``."""
+        """Query other replicas instead of ``nodes``."""
         for batch in list(self.open.values()):
             batch.spare = [node for node in batch.spare if node not in nodes]
             if batch.take_losses(nodes):
                 self._judge(batch, now, wall_ms, out)
 
     def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Leave silent replicas behind; give up what is past its deadline."""
+        """Stop waiting for unresponsive replicas, and time out the pages whose deadline has passed."""
         for batch in list(self.open.values()):
             if now >= batch.deadline:
                 self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), now, out)
@@ -216,7 +223,7 @@ class Scans:
         return keyspace.engine_head(partition) + request.cursor[2:]
 
     def _run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
-        """Ask for the run of partitions from the batch's start that have the same replicas; the caller judges."""
+        """Request the run of partitions that begins at ``batch.start``. The caller then evaluates the quorum."""
         topology = self._topology
         partition = partition_of_key(batch.start)
         group = topology.group_of[partition]
@@ -283,7 +290,7 @@ class Scans:
         self._judge(batch, now, wall_ms, out)
 
     def _judge(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
-        """Go on as far as the answers reach: from run to run, to the page's end."""
+        """Evaluate the current run's quorum, and then wait, query another replica, retry, fail or finish the run."""
         while not batch.replied:
             verdict = batch.verdict(self._links.responsive(now))
             if verdict is Verdict.WAIT:
@@ -291,7 +298,7 @@ class Scans:
             if verdict is Verdict.SHORT and batch.spare:
                 self._ask_next(batch, now, wall_ms, out)
             elif verdict is Verdict.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch:
-                # Each of the run's owners may have given one of its partitions away.
+                # The topology has changed, and each owner may have lost one of the run's partitions.
                 batch.release(self._links)
                 batch.damage = ""
                 self._enqueue(batch)
@@ -305,7 +312,7 @@ class Scans:
                 return
 
     def _take_run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
-        """Add what the answers agree to have covered; ask for the next run, or answer the page."""
+        """Add the keys up to the frontier to the page. Then queue the next run or send the page."""
         batch.release(self._links)
         self._answers.mark(batch, batch.keyspace, now)
         answers = list(batch.answers.values())
@@ -343,7 +350,7 @@ class Scans:
         self.queue.append(batch)
 
     def _add(self, batch: ScanBatch, key: bytes, values: list[bytes]) -> bool:
-        """Add one key to the page; False when the page has no room for it."""
+        """Add one key to the page. Return False if the page has no room for it."""
         size = len(key) + _ITEM_OVERHEAD_BYTES
         if batch.request.with_values:
             size += sum(map(len, values)) + _ITEM_OVERHEAD_BYTES * len(values)

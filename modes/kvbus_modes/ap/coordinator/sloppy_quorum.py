@@ -1,7 +1,8 @@
-"""Sloppy quorum: where owners cannot be reached, the next nodes of the ring take copies and answer in their place.
+"""Sloppy quorum: when owners are unreachable, the next nodes on the ring serve as fallback replicas.
 
-Only owners count towards R and W, so what fallbacks took part in is ``degraded``. A fallback without a copy knows
-nothing of the key: that is not "absent". What it holds it hands to the owners: see ``hand_off.py``.
+Only owners count towards R and W, so a reply that relies on fallback nodes is ``degraded``. A fallback node that has no
+record of a key cannot report the key as absent, because an owner may have it. Fallback nodes later deliver their
+records to the owners (see ``repair/hinted_handoff.py``).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvbus.errors import NoQuorum
 
 
 class Fallbacks:
-    """Chooses who stands in for the owners of a key."""
+    """Chooses the fallback nodes for a key."""
 
     def __init__(self, links: Links, topology: Topology) -> None:
         self._links = links
@@ -25,10 +26,11 @@ class Fallbacks:
         self._topology = topology
 
     def join(self, located: Located, requirement: Requirement, is_read: bool, now: float) -> Located:
-        """Add fallbacks to the replicas where too few owners answer for the target.
+        """Add fallback nodes to the replica set, because too few owners are responsive for a best-effort quorum.
 
-        A read asks as many as there are owners, as any of them may hold a copy. A write has as many copies made as it
-        wants; one that an owner can coordinate is left to it.
+        A read adds as many fallback nodes as there are owners, because any of them may hold the record. A write adds
+        enough of them to store W replicas. If this node is not an owner and an owner is responsive, the write is left
+        for that owner to coordinate.
         """
         owners = located.replicas
         responsive = self._links.responsive(now)
@@ -49,7 +51,7 @@ class Fallbacks:
         return located._replace(replicas=replicas)
 
     def _next(self, owners: ReplicaSet) -> list[NodeIndex]:
-        """Return the other nodes, in the same order for all coordinators, but this one first."""
+        """Return the candidate nodes. All coordinators use the same order, except that each puts itself first."""
         first = owners.nodes[-1]
         count, there = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
         others = [NodeIndex((first + step) % count) for step in range(1, count)]
@@ -59,19 +61,19 @@ class Fallbacks:
 
 
 def knows_absence(replicas: ReplicaSet, answered: int) -> bool:
-    """Say whether one of the nodes ``answered`` (bits) would have the key if it were there."""
+    """Return whether the mask ``answered`` includes an owner, which is needed to report a key as absent."""
     return bool(answered & replicas.owners)
 
 
 def unknown_deletes(located: Located, current: Sequence[bytes | None]) -> list[int]:
-    """Return the indices of the deletes that name no version, at a node that holds none of the key."""
+    """Return the indices of the deletes that have no causal context and whose key has no local record."""
     columns = located.columns
     operations = enumerate(zip(columns.values, columns.contexts, current, strict=True))
     return [index for index, (value, context, record) in operations if value is None and not context and not record]
 
 
 def no_copy() -> NoQuorum:
-    """Say that whoever would know the key cannot be reached."""
+    """Return the error for a key whose owners are unreachable and of which no fallback node has a record."""
     return NoQuorum(
         "no owner of the key can be reached, and no other node here holds a copy; ask again when they are back",
         details={"required": 1, "alive": 0},

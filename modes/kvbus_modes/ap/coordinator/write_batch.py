@@ -1,4 +1,4 @@
-"""A batch of writes on its way: the versions that were made, and each operation's tally where it differs."""
+"""The state of a write batch in flight: its new versions and the quorum state of its operations."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from kvbus_modes.ap.batch import Batch
 
 
 class Versions(NamedTuple):
-    """Coordinated operations: the tokens to answer with, the records to store, and what these replace, if known.
+    """Coordinated writes, with the tokens for the reply, the records to store and, if known, the previous records.
 
-    Parts are stored one after the other, so what the later ones replace must be looked up again. ``wall_ms`` is the
-    time of the writes; ``again`` says that they were stored and sent before.
+    A selection has no ``previous``. The parts of a batch are stored in sequence, so later parts must look up the
+    previous records again. ``wall_ms`` is the time of the writes. ``again`` is true if the writes have been stored and
+    sent once before.
     """
 
     located: Located
@@ -41,11 +42,15 @@ _NONE = Versions(Located(ReplicaSet((), 0, {}), RequestColumns("", "", DEFAULT_O
 
 
 class WriteBatch(Batch):
-    """A coordinated batch: its versions, and the operations that some node failed, each on its own.
+    """A write batch in flight, with its versions and separate quorum state for operations that a node rejected.
 
-    ``positions`` maps an operation's index in the frame that was sent to its index in ``versions``; None while they
-    are the same. ``stragglers`` holds, by index in the frame, a batch of one operation whose tally differs, because a
-    node ``refused`` it. ``kept`` has by engine key what replicas keep beside the new versions, without values.
+    ``positions`` maps an operation's index in the frame that was sent to its index in ``versions``. It is None while
+    the two are the same.
+
+    ``stragglers`` holds a single-operation batch for each operation that a node rejected, by index in the frame. Such a
+    batch has ``refused`` set.
+
+    ``kept`` holds the siblings that replicas reported next to the new versions, by engine key and without values.
     """
 
     __slots__ = ("kept", "keyspace", "positions", "refused", "stragglers", "versions")
@@ -63,12 +68,12 @@ class WriteBatch(Batch):
         self.refused = False
 
     def retire(self, now: float) -> None:
-        """Let go of everything but the nodes that still owe an acknowledgement."""
+        """Free everything except the set of nodes that have not acknowledged yet."""
         super().retire(now)
         self.versions, self.stragglers, self.kept = _NONE, {}, {}
 
     def part_with(self, failed: tuple[int, ...]) -> None:
-        """Give each operation that a node could not store a tally of its own."""
+        """Move each operation that a node could not store into a batch with its own quorum state."""
         positions = self.positions or {index: index for index in range(len(self.columns.keys))}
         leaving = [index for index in failed if index in positions and index not in self.stragglers]
         for index in leaving:
@@ -82,6 +87,6 @@ class WriteBatch(Batch):
         self.positions = {index: position for position, index in enumerate(staying)}
 
     def keep(self, chosen: Sequence[int]) -> None:
-        """Leave the batch only the operations at the indices ``chosen`` of its versions."""
+        """Keep only the operations at the indices ``chosen`` of ``versions``."""
         self.versions = self.versions.select(chosen)
         self.columns = self.versions.located.columns

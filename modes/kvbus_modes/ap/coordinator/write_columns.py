@@ -1,4 +1,4 @@
-"""What the columns of puts and deletes say, beyond single operations."""
+"""Helpers that operate on whole columns of puts and deletes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvbus.core.request import RequestColumns
 
 
 def blind_deletes(columns: RequestColumns) -> list[int]:
-    """Return the indices of the deletes that say that they have seen nothing."""
+    """Return the indices of the deletes whose causal context is empty."""
     if None not in columns.values:
         return []
     operations = enumerate(zip(columns.values, columns.contexts, strict=True))
@@ -16,12 +16,15 @@ def blind_deletes(columns: RequestColumns) -> list[int]:
 
 
 def take_off_deadline(columns: RequestColumns, seconds: float) -> None:
-    """Leave the operations the time that ``seconds`` of waiting have left them."""
+    """Subtract ``seconds`` of waiting from the operations' deadline, leaving at least 1 ms."""
     left_ms = columns.options.deadline_ms - ceil(seconds * 1000)
     columns.options = columns.options._replace(deadline_ms=max(left_ms, 1))
 
 
 def first_of_each(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
-    """Return the contexts of each key's first operation, the empty one for others: these come after what it makes."""
+    """Return the contexts, with the empty context for every operation on a key after the first.
+
+    This keeps later operations off the fast path, because they must build on the record that the first one creates.
+    """
     first = dict(zip(reversed(keys), range(len(keys) - 1, -1, -1), strict=True))
     return [context if first[key] == at else b"" for at, (key, context) in enumerate(zip(keys, contexts, strict=True))]

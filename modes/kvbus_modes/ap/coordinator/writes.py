@@ -1,11 +1,13 @@
-"""Puts and deletes at their coordinator: one batch a replica set, one encode, one tally.
+"""The coordinator of puts and deletes. Each replica set gets one batch, with one encoding and one quorum count.
 
-The batch's bytes go to the peers first, so that their disks work while this node's does, and are counted here when
-this node's own log has them. A node that fails single operations of a batch leaves only their tallies.
+The batch is sent to the peers before the local commit, so that all disks work in parallel. The local replica counts
+towards the quorum when its commit log is durable. If a node rejects some operations of a batch, only those operations
+lose its acknowledgement.
 
-A write without a context replaces what its coordinator holds, which may lag. So a replica that keeps more beside it
-says so in its acknowledgement, and what the quorum has told is replaced by writing once more, before the answer: a
-second write after the answer could replace what came after it.
+A write without a causal context replaces the versions that its coordinator holds, but the coordinator may be stale. A
+replica that holds additional versions therefore reports them in its acknowledgement. The coordinator then repeats the
+write once to replace the versions that the quorum reported. It does so before it replies, because a repeat after the
+reply could replace newer writes.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from kvbus_modes.ap.versions.record import DOT_BEGIN, DOT_END
 from kvbus_modes.ap.versions.siblings import EpochLease, has_dot, merge
 
 _FRAME_BYTES = 8 << 20
-"""From here on a batch goes to the peers in several frames: one over 32 MiB would be dropped."""
+"""A larger batch is split into several frames, because a frame over 32 MiB would be dropped."""
 
 
 _NOTHING_TO_DELETE = (
@@ -95,12 +97,12 @@ class Writes:
     def start(
         self, located: Located, keyspace: Keyspace, requirement: Requirement, now: float, wall_ms: int, out: Effects
     ) -> None:
-        """Coordinate ``located``: add the siblings, store, send the merged records to the other replicas.
+        """Create the new versions, store them and send the merged records to the other replicas.
 
-        Where this node's copy is damaged, that waits for its repair; if it has none, another replica coordinates.
+        A write to a corrupt local record waits for its repair. If the repair fails, another replica coordinates it.
         """
         if 0 < len(blind := blind_deletes(located.columns)) < len(located.engine_keys):
-            # A peer is told of a whole batch that its deletes saw nothing.
+            # The flag for deletes with an empty context applies to a whole frame, so they need their own batch.
             for chosen in (sorted(set(range(len(located.engine_keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
             return
@@ -117,7 +119,7 @@ class Writes:
             intact = sorted(set(range(len(keys))).difference(damaged))
             if not intact:
                 return
-            # Not read again: one of them may have been readable only because it was in memory.
+            # The records are not read again, because one may have been readable only while it was in memory.
             located, current = located.select(intact), [found[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
@@ -167,7 +169,7 @@ class Writes:
     def _spread(
         self, versions: Versions, keyspace: Keyspace, requirement: Requirement, now: float, out: Effects
     ) -> None:
-        """Store and send; what is too long for one frame goes in halves."""
+        """Store the records and send them to the replicas. A batch that is too large for one frame is halved."""
         located, records, previous = versions.located, versions.records, versions.previous
         keys, columns = located.engine_keys, located.columns
         payload = write_payload(keys, records)
@@ -186,7 +188,7 @@ class Writes:
         if missed := located.replicas.mask & ~batch.awaited:
             self._hints.add_far(missed, located.replicas, self._links.dc, keys)
         if self._ownership.refused(keys, located.replicas.epoch):
-            # What is stored here is handed on, but this copy is no replica's.
+            # The records stored here will be handed off, but this node does not count as a replica.
             batch.awaited &= ~(1 << self._me)
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
@@ -218,9 +220,10 @@ class Writes:
         now: float,
         out: Effects,
     ) -> None:
-        """Count a peer's acknowledgement; ``failed`` lists the operations that it could not store.
+        """Count a peer's acknowledgement.
 
-        ``kept`` has by engine key what it keeps beside what it was sent, without values.
+        ``failed`` lists the operations that the peer could not store. ``kept`` holds the peer's records that have
+        additional siblings, by engine key and without values.
         """
         if kept:
             self._contested.add(kept)
@@ -252,7 +255,7 @@ class Writes:
                 self._judge_all(batch, now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
-        """Settle what only silent nodes hold up, and give up what is past its deadline."""
+        """Complete the batches that wait only for unresponsive nodes, and time out those past their deadline."""
         for batch in list(self.open.values()):
             if now >= batch.deadline:
                 for each in (batch, *batch.stragglers.values()):
@@ -273,7 +276,7 @@ class Writes:
         self._judge_all(batch, now, out)
 
     def _judge_all(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        """Judge a batch and its stragglers; one that was answered keeps no more than it needs for late answers."""
+        """Evaluate a batch and its stragglers. After the reply, keep only the state needed for late responses."""
         is_over = True
         for straggler in batch.stragglers.values():
             self._judge(straggler, now, out)
@@ -295,10 +298,10 @@ class Writes:
             self.open.pop(batch.id, None)
 
     def _may_know_more(self, batch: WriteBatch) -> int:
-        """Return the nodes (bits) that may still tell what a write without a context is to replace.
+        """Return the mask of the awaited nodes that may hold more versions for a write without a context to replace.
 
-        One that has just come back may have written by itself while it was cut off, which no quorum knows of before
-        copies are compared; and of a contested key any may have newer versions.
+        A node that has just reconnected may have accepted writes during the network partition, and no quorum sees these
+        until anti-entropy has run. For a contested key, any replica may have newer versions.
         """
         is_contested = self._contested.has_one_of(batch.versions.located.engine_keys)
         asked = batch.awaited if is_contested else batch.awaited & self._replica.unequal
@@ -311,7 +314,7 @@ class Writes:
             self._give_up(batch, "the deadline passed", now, out)
 
     def _give_up(self, batch: WriteBatch, cause: str, now: float, out: Effects) -> None:
-        """Answer ``degraded`` where only a target was missed and a copy is durable, else that nothing is known."""
+        """Reply ``degraded`` if a best-effort quorum was missed but one replica is durable, or else ``timeout``."""
         if batch.answered and not batch.requirement.demanded:
             self._settle(batch, now, out)
             return
@@ -335,9 +338,10 @@ class Writes:
         self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
 
     def _write_again(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        """Write the operations once more that replace whatever is there, where a replica told of more than this node's.
+        """Repeat the writes without a context for which a replica reported versions that this node did not have.
 
-        They leave ``batch``. One whose version was replaced meanwhile stays: the newer write hears the same.
+        The repeated writes move to a new batch. A write whose version has been replaced in the meantime is not
+        repeated, because the newer write receives the same report.
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts

@@ -1,1 +1,1 @@
-"""Background work: anti-entropy, hinted handoff, rebuilding, rebalancing and tombstone collection."""
+"""Background work: anti-entropy, hinted handoff, rebuilding, rebalancing and tombstone garbage collection."""

@@ -1,18 +1,17 @@
-"""Anti-entropy: owners of the same partitions compare their copies and send each other what is missing.
+"""Anti-entropy: the owners of a partition compare Merkle trees and send each other the records that differ.
 
-==============  ===================================================================================================
-request         answer
-==============  ===================================================================================================
-``ROOTS``       of the partitions that both own, those whose roots differ
-``BUCKETS``     of one of them, the buckets that differ, with their keys and fingerprints; whoever has no key there is
-                sent all records instead
-``WANTED``      empty, after WRITEs of the records asked for
-``CHANGED``     the name of a list of a partition's written keys, begun if there is none; after WRITEs of those on it
-``EQUAL``       empty: says that all has been compared
-==============  ===================================================================================================
+An *exchange* uses these requests:
 
-Whoever asks drives the exchange: it also WRITEs what the other one lacks. So the bytes that move follow the difference,
-not the data.
+- ``ROOTS`` returns the shared partitions whose roots differ.
+- ``BUCKETS`` returns the buckets of one partition that differ, with their keys and fingerprints. If the requester has
+  no keys in the partition, the responder sends all records instead.
+- ``WANTED`` makes the responder send the requested records as WRITEs. The response is empty.
+- ``CHANGED`` returns the ID of a partition's list of changed keys, after WRITEs of the records on that list. The
+  responder starts a list if it has none.
+- ``EQUAL`` announces that everything has been compared. The response is empty.
+
+The initiator drives the exchange, and it also sends WRITEs of the records that the responder lacks. The traffic is
+therefore proportional to the differences and not to the amount of data.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ REPAIR_JOB = "repair"
 EXCHANGE, PARTITION_EXCHANGE, HAND_OFF = "exchange", "partition exchange", "hand-off"
 _SERVING = "serving"
 _ROUND_KEYS = 16_384
-"""About how many keys of a partition are compared at once, in each copy."""
+"""The approximate number of keys that each replica compares in one round of a partition."""
 _MOST_ROUNDS = 1000
 _WRITE_KEYS = 256
 
@@ -55,7 +54,7 @@ Step: TypeAlias = Generator[Ask | None, bytes, None]
 
 
 class AntiEntropy:
-    """The exchanges that this node asks for, and its answers in those of others."""
+    """Runs the exchanges that this node initiates, and responds to those of its peers."""
 
     def __init__(
         self,
@@ -73,7 +72,7 @@ class AntiEntropy:
         self._keyspaces = keyspaces
         self._metrics = context.metrics
         self._me = context.me
-        # A frame leaves at once, so under a bound it holds no more than a second's bytes.
+        # A frame is sent in one piece, so under a rate limit it may hold at most one second's worth of bytes.
         self._frame_bytes = context.repair_far_bytes_s
         self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         self._far = FarCopies(context.me, context.topology)
@@ -84,8 +83,8 @@ class AntiEntropy:
         self._to_repeat: list[NodeIndex] = []
 
     def renew(self) -> None:
-        """Follow a newer topology."""
-        # Others hold it, too.
+        """Apply a newer topology."""
+        # The dictionary is updated in place, because the rebuild holds a reference to it.
         self._shared.clear()
         self._shared.update(self._owned_with_others())
         self._filling.renew()
@@ -94,7 +93,7 @@ class AntiEntropy:
         changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
 
     def _owned_with_others(self) -> dict[NodeIndex, list[int]]:
-        """Return for each other member the partitions that it owns together with this node."""
+        """Return, for each other member, the partitions that both it and this node own."""
         owners = self._topology.owners
         return {
             peer: [p for p, row in enumerate(owners) if self._me in row and peer in row]
@@ -103,9 +102,9 @@ class AntiEntropy:
         }
 
     def begin(self, tick: Tick, out: Effects) -> None:
-        """Compare copies with peers that have just come back, and with all of them when that is due.
+        """Start exchanges with peers that have just reconnected, and with all peers when the repair job is due.
 
-        Of two nodes the one with the lower short id begins, and one that is filling in any case.
+        The node with the lower short id initiates the exchange. A rebuilding node always initiates one.
         """
         if REPAIR_JOB in tick.jobs:
             self.trees.renew_old(tick.now)
@@ -122,7 +121,7 @@ class AntiEntropy:
             if peer not in self._shared:
                 # The peer was removed from the cluster and will never collect its hints.
                 self._hints.take(peer)
-        # One that took no more bytes for a while has missed something, too, though its link stayed up.
+        # A peer that was under backpressure has also missed writes, although its link stayed up.
         for peer in self._shared if is_due else back:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
                 self._metrics.hint_replays_total += len(missed)
@@ -141,14 +140,15 @@ class AntiEntropy:
                     self._background.begin(PARTITION_EXCHANGE, peer, self._exchange_one(partition), out, urgent=True)
 
     def begin_anew(self, now: float, out: Effects) -> None:
-        """Compare copies again with peers that have left a request unanswered."""
+        """Restart the exchanges with peers that have not responded to a request."""
         for peer in self._background.drop_unanswered(now, out):
             self.exchange(peer, out, urgent=True)
 
     def end_filling(self, out: Effects) -> None:
-        """Answer reads again if all that others have of this node's copies is here.
+        """Finish the rebuild and serve reads again, once all data has been fetched from the other owners.
 
-        What it has given away is not filled, and who takes that over has to hear so.
+        The rebuild does not finish while this node is the source of a move. A partition that it has given away is not
+        rebuilt, and the target node must learn that the source is incomplete.
         """
         if self._to_repeat:
             busy = self._background.peers(EXCHANGE)
@@ -159,9 +159,9 @@ class AntiEntropy:
             self._replica.is_filling = False
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
-        """Compare copies with ``peer``, if it can be reached and this is not under way.
+        """Start an exchange with ``peer``, unless it is unreachable or an exchange is already running.
 
-        What is not ``urgent`` may leave differences to nodes that are nearer to each other.
+        An exchange that is not ``urgent`` may leave cross-data-centre differences for other replicas to reconcile.
         """
         if (
             self._shared.get(peer)
@@ -171,10 +171,10 @@ class AntiEntropy:
             self._background.begin(EXCHANGE, peer, self._exchange(peer, urgent), out, urgent=urgent)
 
     def serve(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
-        """Begin to answer a peer's request.
+        """Start responding to a peer's request.
 
         Raises:
-            PeerProtocolError: it is none that a peer may send.
+            PeerProtocolError: The request is invalid.
         """
         if head.kind not in frames.REQUESTS:
             raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
@@ -211,7 +211,7 @@ class AntiEntropy:
             raise PeerProtocolError(f"{len(roots)} roots of {len(self._shared[peer])} partitions that both own")
         return self._compare_roots(keyspace, self._shared[peer], roots)
 
-    # ── the one who asks ──
+    # ── initiator ──
 
     def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
         is_whole, compared = True, list[bytes]()
@@ -226,7 +226,7 @@ class AntiEntropy:
                 try:
                     yield from self.level(keyspace, partition)
                 except (CorruptionError, UnreadableThere):
-                    # A copy in a damaged table cannot be compared, and a full disk takes nothing.
+                    # A corrupt replica cannot be compared, and a node with a full disk cannot store records.
                     is_whole = False
         self._metrics.merkle_exchanges_total += 1
         if is_whole:
@@ -236,9 +236,10 @@ class AntiEntropy:
         return b""
 
     def _differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[Ask | None, bytes, list[int]]:
-        """Return those of the partitions that both nodes own and the peer has otherwise.
+        """Return the shared partitions whose roots differ from the peer's.
 
-        Where one was written while the answer was made, it differs for a moment. So the others are asked for twice.
+        A write during the comparison makes a partition differ briefly. A partition is therefore returned only if it
+        differs in two consecutive comparisons.
         """
         partitions = self._shared.get(peer, [])
         heads = list(map(keyspace.engine_head, partitions))
@@ -246,7 +247,7 @@ class AntiEntropy:
         for _ in range(2):
             roots = yield from self.trees.roots(heads)
             if partitions != self._shared.get(peer):
-                # The topology has changed: the peer would take them for other partitions' roots.
+                # The topology has changed, so the peer would match the roots to the wrong partitions.
                 raise UnreadableThere
             differing &= set(frames.read_numbers((yield Ask(frames.ROOTS, keyspace.space, frames.numbers(roots)))))
             if not differing:
@@ -259,18 +260,19 @@ class AntiEntropy:
         return b""
 
     def copy(self, keyspace: Keyspace, partition: int) -> Step:
-        """Get a partition of the peer: whole, if next to nothing of it is here, and then what came meanwhile."""
+        """Copy a partition from the peer. Stream all of it if the local replica is nearly empty, and then reconcile."""
         head = keyspace.engine_head(partition)
         if has_few(self._replica, head):
-            # To read it afterwards is cheaper than to follow what comes.
+            # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
             self._replica.changes.forget(head)
             yield from receive(keyspace, partition)
         yield from self.level(keyspace, partition)
 
     def level(self, keyspace: Keyspace, partition: int) -> Step:
-        """Give each copy of one partition what the other one had at the call, a part of its buckets at a time.
+        """Send each replica of a partition the records that the other had when the call began.
 
-        To go on until they are equal would find no end while the partition is written.
+        Each round handles a subset of the buckets. The loop does not wait for the replicas to be equal, because that
+        may never happen while the partition is being written.
         """
         head = keyspace.engine_head(partition)
         for _ in range(_MOST_ROUNDS):
@@ -289,7 +291,7 @@ class AntiEntropy:
                 return
         raise UnreadableThere
 
-    # ── the one who answers ──
+    # ── responder ──
 
     def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], theirs: Sequence[int]) -> Work:
         yield from self._filling.pause()
@@ -325,7 +327,7 @@ class AntiEntropy:
         return name + lacks
 
     def _hand_off(self, missed: list[bytes]) -> Work:
-        # An answer waits until the peer's own link is up, and an acknowledgement before that would be lost.
+        # The peer delays a response until its end of the link is up. An acknowledgement sent earlier would be lost.
         yield Ask(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
         yield from self._give(missed)
         return b""
@@ -334,10 +336,10 @@ class AntiEntropy:
         yield from self._give(keys)
         return b""
 
-    # ── both ──
+    # ── both roles ──
 
     def _give(self, keys: Sequence[bytes]) -> Step:
-        """Write this copy's records to the peer, and wait for each frame's acknowledgement."""
+        """Send the local records at ``keys`` to the peer, and wait for the acknowledgement of each frame."""
         at, count, is_whole = 0, _WRITE_KEYS, True
         while at < len(keys):
             chosen = list(keys[at : at + count])
@@ -349,7 +351,7 @@ class AntiEntropy:
                 self._metrics.merkle_keys_repaired_total += len(there)
                 refused = yield Ask(WRITE, 0, NO_DIGEST + payload)
                 if int.from_bytes(refused[:4], "little") == len(there):
-                    # Its disk is full, or all these copies are damaged there and being repaired.
+                    # The peer's disk is full, or all of these records are corrupt there and are being repaired.
                     raise UnreadableThere
                 is_whole = is_whole and not any(refused[:4])
         if not is_whole:
@@ -357,14 +359,14 @@ class AntiEntropy:
 
 
 def _note(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:
-    """Add the fingerprints of what lies in ``buckets`` to ``found``."""
+    """Add the fingerprints of the records in ``buckets`` to ``found``."""
     found.update({key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets})
 
 
 def _compare(
     buckets: frozenset[int], theirs: dict[bytes, int], missing: list[bytes], pairs: Sequence[tuple[bytes, bytes]]
 ) -> None:
-    """Take what is equal here out of ``theirs``, and add to ``missing`` what the other copy lacks or has otherwise."""
+    """Remove matching keys from ``theirs``. Add keys that the peer lacks or whose records differ to ``missing``."""
     for key, record in pairs:
         if bucket_of(key) in buckets:
             if theirs.get(key) == fingerprint(key, record):

@@ -1,4 +1,4 @@
-"""The frames of an exchange: two copies of partitions find what differs. Source: PEER_PROTOCOL.md, "Anti-entropy"."""
+"""The peer frames of anti-entropy and tombstone garbage collection. Source: PEER_PROTOCOL.md, "Anti-entropy"."""
 
 from __future__ import annotations
 
@@ -24,19 +24,22 @@ CHANGED = 0x1F
 REQUESTS = (ROOTS, BUCKETS, WANTED, EQUAL, CHANGED)
 
 URGENT = 1
-"""Flag of the requests: the answer is to be made soon, not in what is left of the node's time."""
+"""Flag of a request: the responder should handle it at high priority."""
 IN_WORK = 1
-"""Flag of ANSWER: it is still being made."""
+"""Flag of ANSWER: this is a keep-alive, and the response is still being computed."""
 CANNOT_READ = 2
-"""Flag of ANSWER: the copy that was asked about is damaged."""
+"""Flag of ANSWER: the responder cannot serve the request, for example because its replica is corrupt."""
 CORRUPT = 4
 """Flag of ANSWER, with CANNOT_READ: the cause is corruption, and not another epoch or a full disk."""
 NAME_BYTES = 16
-"""Of a list of written keys."""
+"""The length of the ID of a list of changed keys."""
 LACKS = b"\1"
-"""Behind the name in the answer to CHANGED: the copy is being filled, so other owners may have what it has not."""
+"""Follows the list ID in the response to CHANGED if the replica is rebuilding or a listed record is corrupt.
+
+Other owners may then have records that this replica lacks.
+"""
 NO_MORE = BUCKET_COUNT
-"""Behind the buckets that differ: these are all. Earlier versions take it for a bucket without keys."""
+"""Follows the differing buckets to mark the list as complete. Older releases treat it as an empty bucket."""
 
 _PARTITION_BYTES = 8
 
@@ -50,7 +53,7 @@ def read_numbers(data: bytes) -> array[int]:
     """Decode unsigned 64-bit integers.
 
     Raises:
-        PeerProtocolError: the length fits none.
+        PeerProtocolError: The length is not a multiple of 8.
     """
     if len(data) % 8:
         raise PeerProtocolError(f"{len(data)} bytes are no list of 64-bit integers")
@@ -58,12 +61,12 @@ def read_numbers(data: bytes) -> array[int]:
 
 
 def partition_payload(partition: int, keys: int, sums: array[int]) -> bytes:
-    """Encode a BUCKETS: the partition, how many keys the sender has there, and its buckets."""
+    """Encode a BUCKETS request from the partition, the sender's key count and the sender's bucket hashes."""
     return pack("<II", partition, keys) + numbers(sums)
 
 
 def read_partition(frame: bytes) -> tuple[int, int, array[int]]:
-    """Decode a BUCKETS."""
+    """Decode a BUCKETS request into the partition, the key count and the bucket hashes."""
     if len(frame) != HEAD_BYTES + _PARTITION_BYTES + 8 * BUCKET_COUNT:
         raise PeerProtocolError(f"a BUCKETS of {len(frame)} bytes")
     partition, keys = unpack_from("<II", frame, HEAD_BYTES)
@@ -71,12 +74,12 @@ def read_partition(frame: bytes) -> tuple[int, int, array[int]]:
 
 
 def differing_payload(buckets: Sequence[int], keys: Sequence[bytes], prints: Sequence[int]) -> bytes:
-    """Encode the answer to a BUCKETS: buckets that differ, and the keys there with their fingerprints."""
+    """Encode the response to BUCKETS, which lists the differing buckets and their keys with fingerprints."""
     return pack_full_column([numbers(buckets), numbers(prints)]) + pack_full_column(keys)
 
 
 def read_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
-    """Decode the answer to a BUCKETS: the buckets, and the fingerprints by key."""
+    """Decode the response to BUCKETS into the differing buckets and the fingerprints by key."""
     try:
         (buckets, prints), end = unpack_full_column(payload, 0)
         keys, end = unpack_full_column(payload, end)
@@ -89,7 +92,7 @@ def read_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
 
 
 def read_wanted(frame: bytes) -> list[bytes]:
-    """Decode a WANTED: the engine keys whose records are asked for."""
+    """Decode a WANTED request into the engine keys whose records are requested."""
     try:
         keys, end = unpack_full_column(frame, HEAD_BYTES)
     except ColumnError as error:

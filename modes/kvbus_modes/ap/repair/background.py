@@ -1,7 +1,8 @@
-"""Work that takes long, in turns: it must not hold up requests, and may wait for a peer's answers.
+"""A cooperative scheduler for long-running tasks, which must not delay requests and may wait for peers.
 
-A piece of work is a generator. It yields None where others may have their turn, or what it asks of its peer, and is
-given the payload of the answer. What it returns is the answer to the peer that asked for it.
+A task is a generator. It yields None to end its time slice. It yields a request to send it to its peer, and is then
+resumed with the payload of the response. If a peer requested the task, the generator's return value is sent to that
+peer as the response.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRU
 
 
 class Ask(NamedTuple):
-    """A request to the peer that a piece of work is about, or to another one.
+    """A request that a task sends to its own peer, or to ``peer`` if that is set.
 
-    Without ``waits`` the work goes on at its next turn, and what the peer answers is lost.
+    If ``waits`` is false, the task continues in its next time slice and the response is discarded.
     """
 
     kind: int
@@ -37,7 +38,7 @@ Work: TypeAlias = Generator[Ask | None, bytes, bytes]
 
 
 class UnreadableThere(Exception):
-    """The peer cannot read its copy of what it was asked about, or cannot store what it is sent."""
+    """The peer cannot read the requested data, or cannot store the records that it was sent."""
 
 
 class CorruptThere(UnreadableThere):
@@ -45,13 +46,20 @@ class CorruptThere(UnreadableThere):
 
 
 EASY_SECONDS, URGENT_SECONDS = 0.02, 0.006
-"""The pause after a turn, which takes about 1 ms: up to 5 % of a core, or a fifth where copies are known to differ."""
+"""The pause after a time slice, which takes about 1 ms.
+
+Tasks use up to 5% of a core, or up to a fifth of a core if replicas are known to differ.
+"""
 _SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
-"""How often a peer that waits for an answer is told that it is being made, and how long without a word is too long."""
+"""The interval between keep-alives to a peer that awaits a response, and the timeout for a silent peer."""
 
 
 class _Task:
-    """``heard_at`` is when ``asked`` gave a sign of its answer, ``told_at`` when this node gave one of its own."""
+    """A running task.
+
+    ``heard_at`` is the time of the last request to ``asked`` or of the last keep-alive from it. ``keepalive_sent_at``
+    is the time of this node's last keep-alive.
+    """
 
     __slots__ = ("answers", "asked", "heard_at", "name", "peer", "resume", "told_at", "urgent", "work")
 
@@ -66,7 +74,10 @@ class _Task:
 
 
 class Background:
-    """All such work of one node; it sends other data centres at most ``far_bytes_s`` a second, unless that is 0."""
+    """Runs the background tasks of one node.
+
+    Traffic to remote data centres is limited to ``far_bytes_s`` bytes per second. The value 0 disables the limit.
+    """
 
     def __init__(
         self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], far_bytes_s: int = 0
@@ -77,32 +88,32 @@ class Background:
         self._ready: deque[_Task] = deque()
         self._next_turn = 0.0
         self._far_bytes_s = far_bytes_s
-        # From when on work with other data centres may go on.
+        # The time at which the rate limit lets tasks with remote data centres continue.
         self._far_turn = 0.0
-        # Work sets it when it has changed what is stored here: the step then asks for a commit.
+        # A task sets this flag after it has changed local data, so that the step requests a commit.
         self.has_written = False
-        # Events for the node's log, which work adds and the step passes on.
+        # Log events that tasks have added. The step passes them to the node's log.
         self.traces: list[tuple[str, dict[str, object]]] = []
-        # By the request that each waits for.
+        # The tasks that are waiting for a response, by request ID.
         self.open: dict[BatchId, _Task] = {}
 
     def begin(
         self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, answers: int | None = None
     ) -> None:
-        """Begin ``work`` with ``peer``; ``answers`` is the peer's request whose answer it makes."""
+        """Start ``work`` as a task with ``peer``. ``answers`` is the ID of the peer's request that it responds to."""
         self._ready.append(_Task(name, peer, work, urgent, answers))
         out.wake(self._next_turn)
 
     def refusal(self, request: int) -> bytes:
-        """Return the answer that what a peer asks cannot be compared now."""
+        """Return the response that rejects a peer's request because the data cannot be compared now."""
         return pack_head(ANSWER, space=0, batch=request, epoch=self._topology.epoch, flags=CANNOT_READ)
 
     def peers(self, *names: str) -> set[NodeIndex]:
-        """Return the peers with whom work of these names is under way."""
+        """Return the peers of the running tasks that have one of these names."""
         return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
 
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
-        """Take a peer's answer, with which the work goes on at once, or the word that one is being made."""
+        """Handle a keep-alive or a response. A response resumes its task immediately, unless it is throttled."""
         batch = BatchId(head.batch)
         task = self.open.get(batch)
         if task is None or task.asked != peer:
@@ -121,9 +132,9 @@ class Background:
             self._go_on(task, now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
-        """Go on, if it is time, until a piece has used up its turn.
+        """Run the ready tasks, if the pause is over, until one of them has used up a time slice.
 
-        What a peer asked before this node's own link to it was up waits for that: the answer would be lost.
+        A task waits until this node's link to its peer is up, because a response sent earlier would be lost.
         """
         reachable = self._links.reachable()
         for _ in range(len(self._ready)):
@@ -142,14 +153,17 @@ class Background:
                 out.wake(self._next_turn)
 
     def links_lost(self, peers: Container[NodeIndex]) -> None:
-        """Drop what is about ``peers``: it begins anew when they are back."""
+        """Cancel the tasks that involve ``peers``. The work is restarted when they reconnect."""
         self._ready = deque(task for task in self._ready if task.peer not in peers)
         self.open = {
             batch: task for batch, task in self.open.items() if task.peer not in peers and task.asked not in peers
         }
 
     def drop_unanswered(self, now: float, out: Effects) -> set[NodeIndex]:
-        """Drop what a peer has lost, or does not know how to answer; return these peers."""
+        """Cancel the tasks whose request has timed out, and return the peers that did not respond.
+
+        Such a peer has lost the request or does not support it.
+        """
         lost = {batch: task for batch, task in self.open.items() if now >= task.heard_at + _SILENCE_SECONDS}
         for batch in lost:
             del self.open[batch]
@@ -189,7 +203,7 @@ class Background:
             self.traces.clear()
         if asked is None or not asked.waits:
             self._ready.append(task)
-            # What is urgent does not wait longer because others take turns with it.
+            # The short pause applies while any task is urgent, so that other tasks do not lengthen its pauses.
             is_urgent = any(each.urgent for each in self._ready)
             self._next_turn = now + (URGENT_SECONDS if is_urgent else EASY_SECONDS)
         if asked is None:
@@ -223,7 +237,7 @@ class Background:
 
 
 def asking(peer: NodeIndex, step: Generator[Ask | None, bytes, None]) -> Generator[Ask | None, bytes, None]:
-    """Have ``step`` ask ``peer`` instead of the one whom the work is with."""
+    """Run ``step`` and send its requests to ``peer`` instead of the task's own peer."""
     resume: Callable[[], Ask | None] = partial(next, step)
     while True:
         try:

@@ -1,9 +1,11 @@
-"""Which of their differences copies in several data centres level themselves: few, so that little goes a long way.
+"""Cross-data-centre anti-entropy, which chooses the replica pairs that reconcile, to limit WAN traffic.
 
-While a data centre was away, one of its owners gets each write over the long link. When near copies have told each
-other, far ones hardly differ any more. So after a return far copies are compared at once, but what differs waits for
-the fourth repair turn. Then of each data centre one owner of a partition levels it with the other one's. In the fifth
-turn all owners do, as in every sixth from then on.
+Each write that a data centre missed during an outage crosses the WAN to only one of its owners. Once the replicas
+within that data centre have reconciled, few differences between data centres remain.
+
+After a reconnect, remote replicas are therefore compared immediately, but their differences wait until the fourth
+anti-entropy round. In that round, one owner from each data centre reconciles a partition. All owners reconcile in the
+fifth round and in every sixth round after it.
 """
 
 from __future__ import annotations
@@ -15,27 +17,27 @@ _IN_PAIRS, _ALL, _EVERY = 4, 5, 6
 
 
 class FarCopies:
-    """Counts a far peer's repair turns since it came back."""
+    """Counts the anti-entropy rounds since each remote peer reconnected, and decides which pairs reconcile."""
 
     def __init__(self, me: NodeIndex, topology: Topology) -> None:
         self._me, self._topology = me, topology
         self._turns: dict[NodeIndex, int] = {}
 
     def is_far(self, peer: NodeIndex) -> bool:
-        """Say whether ``peer`` lies in another data centre."""
+        """Return whether ``peer`` is in another data centre."""
         members = self._topology.members
         return members[peer].dc != members[self._me].dc
 
     def came_back(self, peer: NodeIndex) -> None:
-        """Begin to count anew."""
+        """Reset the round count of ``peer``."""
         self._turns[peer] = 0
 
     def begin_turn(self, peer: NodeIndex) -> None:
-        """Count a repair turn."""
+        """Count an anti-entropy round."""
         self._turns[peer] = self._turns.get(peer, 0) + 1
 
     def is_left_to_others(self, peer: NodeIndex, partition: int, reachable: int) -> bool:
-        """Say whether this node and ``peer`` leave a difference between them as it is; ``reachable`` are bits."""
+        """Return whether this node and ``peer`` skip the partition in this round. ``reachable`` is a node mask."""
         turn = self._turns.get(peer, 0)
         if not self.is_far(peer) or turn % _EVERY == _ALL:
             return False
@@ -45,7 +47,7 @@ class FarCopies:
             for end in (self._me, peer)
         ]
         if sides == [[self._me], [peer]]:
-            # There are no others.
+            # Neither data centre has another owner.
             return False
         if turn != _IN_PAIRS:
             return True

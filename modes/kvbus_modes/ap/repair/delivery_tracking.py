@@ -1,6 +1,7 @@
-"""Whether the others have received what this node has sent them: an old value may be held up on its way for long.
+"""Confirmation that peers have received all frames sent so far, since an old value can stay in flight for long.
 
-Frames arrive in order, so the answer to a later request proves it. What a lost link takes with it arrives no more.
+Frames arrive in order, so the response to a later request confirms all earlier frames. Frames that were in flight on a
+lost link never arrive.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ _DELIVERY = "delivery"
 
 
 class Deliveries:
-    """``proven_at``: whatever was sent before (monotonic seconds) has arrived or never will."""
+    """Tracks ``proven_at``, in monotonic seconds. Every frame sent before that time has arrived or never will."""
 
     def __init__(self, background: Background, space: int) -> None:
         self._background = background
-        # Of any keyspace: the request names one and asks for none of its keys.
+        # Any keyspace will do, because the request must name one but asks for no keys.
         self._space = space
         self._unproven: dict[NodeIndex, None] = {}
         self.proven_at = -inf
 
     def prove(self, peers: Sequence[NodeIndex], now: float, out: Effects) -> None:
-        """Ask all ``peers`` for a sign that they have what was sent so far, unless that is under way."""
+        """Ask all ``peers`` to confirm the frames sent so far, unless a confirmation is already in progress."""
         if not peers:
             self.proven_at = now
         elif not self._background.peers(_DELIVERY):

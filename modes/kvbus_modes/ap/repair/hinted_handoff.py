@@ -1,7 +1,7 @@
-"""Hinted hand-off: copies that this node holds for others go home as soon as their owners can be reached.
+"""Hinted handoff, which delivers the records that this node holds for other nodes once their owners are reachable.
 
-Whatever lies here of a partition that this node does not own *is* a hint. Owners that are back get it at once; it is
-removed when all of them have it, but for what was written meanwhile.
+Every local record in a partition that this node does not own is a hint. An owner receives the records as soon as it
+reconnects. The records are removed once all owners have them, except for those written in the meantime.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _AT_ONCE = 0.0, 0.5
 
 
 class HandOff:
-    """What this node may hold of partitions that it does not own, and which owners have all of that."""
+    """Tracks the partitions for which this node may hold hints, and the owners that have received all of them."""
 
     def __init__(
         self,
@@ -46,23 +46,24 @@ class HandOff:
         self._background = background
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
-        # To whom this node's own copy of a partition has moved: that one is compared with it instead of sent all of it.
+        # The target node of each replica that has moved away. It is reconciled instead of being sent every record.
         self._takers: dict[bytes, NodeIndex] = {}
         self._topology = context.topology
         self._owners = self._owners_elsewhere()
-        # By partition, the nodes (bits) that have what is here: this one as soon as it has looked, which a start has to
-        # do everywhere.
+        # By partition, the mask of the nodes that have all local records. This node's own bit is set once it has
+        # scanned the partition. After a start, every partition must be scanned.
         self._given = dict.fromkeys(self._owners, 0)
-        # Whether something has happened since the present look at them began.
+        # Whether another pass is needed, because something has happened since the current pass began.
         self._is_due = False
         self._now = 0.0
-        # How often the disk has taken changes back.
+        # The number of times that a failed log append has rolled back changes.
         self._taken_back = 0
-        # By partition that is written while an owner is away: when all of it is sent again, and the pause before that.
+        # For each partition that is written while an owner is unreachable, the time of the next full resend and the
+        # backoff before it.
         self._next: dict[bytes, tuple[float, float]] = {}
 
     def renew(self) -> None:
-        """Follow a newer topology: what this node owns by now stays, and what it does not own any more goes."""
+        """Apply a newer topology. Partitions that this node has gained stay, and those it has lost are handed off."""
         before, self._owners = self._owners, self._owners_elsewhere()
         for partition, move in self._topology.state.moves.items():
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
@@ -76,7 +77,7 @@ class HandOff:
         }
 
     def _owners_elsewhere(self) -> dict[bytes, tuple[NodeIndex, ...]]:
-        """Return by partition who is to get what is here; copies for the future owner of a partition stay."""
+        """Return the owners to hand off to, by partition. Partitions that this node owns or will own are left out."""
         state = self._topology.state
         found: dict[bytes, tuple[NodeIndex, ...]] = {}
         for partition, owners in enumerate(state.owners):
@@ -85,7 +86,7 @@ class HandOff:
         return found
 
     def begin(self, tick: Tick, out: Effects) -> None:
-        """Hand over what owners that can be reached do not have yet."""
+        """Start sending reachable owners the records that they do not have yet."""
         self._now = tick.now
         if tick.links:
             self._next.clear()
@@ -96,12 +97,12 @@ class HandOff:
             self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=not self._takers)
 
     def look_again(self) -> None:
-        """Take note that the disk has taken changes back: what was removed may be here again."""
+        """Schedule a scan of all partitions after a rollback, which may have restored removed records."""
         self._given = dict.fromkeys(self._owners, 0) | self._given
         self._taken_back += 1
 
     def pending(self) -> int:
-        """Return the number of partitions of which copies may wait here for their owners."""
+        """Return the number of partitions that may hold records awaiting handoff."""
         return len(self._given.keys() | self._replica.changes.written & self._owners.keys())
 
     def _hand_over_all(self) -> Work:
@@ -113,7 +114,7 @@ class HandOff:
                 try:
                     yield from self._hand_over_or_salvage(head)
                 except (CorruptionError, ReadOnly, UnreadableThere):
-                    # It is tried again when something has changed; other partitions need not wait for it.
+                    # The partition is retried in a later pass, so that it does not block the others.
                     continue
         return b""
 
@@ -131,11 +132,11 @@ class HandOff:
                 self._given.pop(head, None)
 
     def discard_corrupt(self, head: bytes, receivers: Sequence[NodeIndex]) -> Generator[Ask | None, bytes, None]:
-        """Send ``receivers`` every readable record of a corrupt partition, and then drop the partition here.
+        """Send ``receivers`` every readable record of a corrupt partition, and then drop the local replica.
 
         Raises:
-            UnreadableThere: a receiver is unreachable or refuses a record, or the partition's placement has changed.
-            ReadOnly: the disk is full.
+            PeerCannotServe: A receiver is unreachable or rejects a record, or the partition's placement has changed.
+            ReadOnly: The disk is full.
         """
         changes, partition, before = self._replica.changes, partition_of_key(head), self._topology.state
         if head in changes.watched or not receivers or mask_of(receivers) & ~self._links.reachable():
@@ -165,18 +166,21 @@ class HandOff:
         self._background.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
     def _give_up(self, head: bytes, taker: NodeIndex) -> Generator[Ask | None, bytes, None]:
-        """Compare this copy with that of who took it over, and remove it but for what is written meanwhile."""
+        """Reconcile a moved replica with its target node, and then remove it.
+
+        Records that are written in the meantime are removed only after all owners have received them.
+        """
         fresh, taken_back = self._replica.changes.watch(head), self._taken_back
         try:
             space, partition = head[:4], partition_of_key(head)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
             yield from asking(taker, self._anti_entropy.level(keyspace, partition))
-            # To read what is left is cheaper than to follow what goes.
+            # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.forget(head)
             start = head
             while pairs := list(islice(self._replica.scan(start, head + AFTER_ALL), _BATCH_KEYS)):
                 if head not in self._owners:
-                    # It has come back to this node.
+                    # The partition has moved back to this node.
                     return
                 self._replica.remove({key: record for key, record in pairs if key not in fresh})
                 self._background.has_written = True
@@ -187,12 +191,12 @@ class HandOff:
             self._replica.changes.watched.pop(head, None)
         self._takers.pop(head, None)
         if not fresh and taken_back == self._taken_back:
-            # To look for a rest would go through all that was removed, in one turn.
+            # A scan for remaining records would pass over all removed ones in a single time slice.
             self._replica.changes.written.discard(head)
             self._given.pop(head, None)
 
     def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[Ask | None, bytes, None]:
-        """Send all owners the records at the keys in ``fresh``, and take these out of it and of this copy."""
+        """Send all owners the records at the keys in ``fresh``, and remove them from ``fresh`` and from this node."""
         while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
             chosen = sorted(fresh)[:_BATCH_KEYS]
             found = dict(zip(chosen, that_fit(self._replica.multi_get(chosen)), strict=False))
@@ -207,20 +211,20 @@ class HandOff:
             self._background.has_written = True
 
     def _hand_over(self, head: bytes) -> Generator[Ask | None, bytes, None]:
-        """Send one partition's records to the owners that lack them; remove them when none does.
+        """Send a partition's records to the owners that lack them, and remove the records once all owners have them.
 
-        Owners that are there get most writes directly. So while another one is away, they are sent everything again
-        after pauses that double.
+        Reachable owners receive most writes directly. While another owner is unreachable, full resends to them
+        therefore use exponential backoff.
         """
         taker = self._takers.get(head)
         if taker is not None:
             move = self._topology.state.moves.get(partition_of_key(head))
             if move is not None and move.giver == self._me:
-                # It still compares with this copy, and would send back what is removed here.
+                # The target is still comparing with this replica and would send back any records removed here.
                 return
             yield from self._give_up(head, taker)
         if head not in self._given:
-            # Nothing is left; or it has come back to this node meanwhile, or is to.
+            # No records remain, or the partition has moved or will move back to this node.
             return
         owners = self._owners[head]
         if head in self._replica.changes.written and self._now >= self._next.get(head, _AT_ONCE)[0]:
@@ -240,7 +244,7 @@ class HandOff:
             yield from write_to(receivers, keys, records)
             self._metrics.hint_replays_total += len(keys) * len(receivers)
             if self._owners.get(head) != owners:
-                # It has moved meanwhile, perhaps to this node.
+                # The partition has moved in the meantime, possibly to this node.
                 return
             if is_everywhere:
                 self._replica.forget(keys, records)
@@ -252,11 +256,11 @@ class HandOff:
         if is_empty:
             del self._given[head]
         elif is_everywhere:
-            # What was written meanwhile is still here.
+            # Records that were written in the meantime remain, so another pass is needed.
             self._given[head], self._is_due = 0, True
             self._next.pop(head, None)
         else:
             self._given[head] = have_it
-            # A link that has changed since this began has ended the pauses.
+            # A link change since this pass began has reset the backoff.
             pause = min(self._next.get(head, _AT_ONCE)[1] * 2, _LONGEST_PAUSE_SECONDS)
             self._next[head] = self._now + pause, pause

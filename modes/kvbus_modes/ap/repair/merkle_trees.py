@@ -1,6 +1,7 @@
-"""The hash trees of this node's partitions: each is read once, in turns, and follows the writes from then on.
+"""The Merkle trees of this node's partitions. Each is built by one time-sliced scan and then updated incrementally.
 
-A tree may have become wrong behind its back, by a damaged table for instance. So once it is old it is read anew.
+A tree can silently diverge from the data, for example if a table becomes corrupt. Old trees therefore expire and are
+built again.
 """
 
 from __future__ import annotations
@@ -16,39 +17,42 @@ from kvbus_modes.ap.replica.tree_changes import FollowedTree
 from kvbus_modes.ap.versions.expiry import first_death
 
 DAMAGED = (1 << 64) - 1
-"""In place of a root: this copy cannot be read."""
+"""The placeholder for the root of a replica that cannot be read."""
 OLD_SECONDS = 6 * 3600.0
-"""How old a tree may become."""
+"""The age at which a tree expires."""
 _SLICE_KEYS = 256
-"""How many records are read in one turn: about a millisecond."""
+"""The number of records read in one time slice, which takes about a millisecond."""
 _FILLING_SLICES = 4
-"""How many times as much it is while this node is filling: its own copy answers no reads, but it still coordinates."""
+"""The factor by which a time slice grows during a rebuild. The node then serves no reads but still coordinates."""
 _SCAN_WORK = 8
-"""What the beginning of a scan costs, in records."""
+"""The cost of starting a scan, in records."""
 _RENEWED_KEYS_A_SECOND = 4000
-"""How many keys' trees are made anew because they are old: in a hundredth of a core."""
+"""The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
 _MOST_TREES = 1024
-"""How many are kept, of 8 KiB each; others are made anew."""
+"""The most trees that are kept in memory, at 8 KiB each. Evicted trees are built again on demand."""
 
 
 class Trees:
-    """What comparisons and collections read of this node's copy; generators yield None where others have their turn."""
+    """Builds Merkle trees and scans the local replica for anti-entropy and tombstone garbage collection.
+
+    The generators yield None to end a time slice.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._changes = replica.changes
-        # By partition, when the first record there was or will be dead (ms since 1970), as far as it was read.
+        # By partition, the earliest time (Unix ms) at which a record read so far was deleted or expires.
         self.first_death: dict[bytes, float] = {}
-        # How much was read since others had their turn.
+        # The number of records read in the current time slice.
         self._read_since = 0
         self._now = 0.0
         self._renewable = 0.0
 
     def renew_old(self, now: float) -> None:
-        """Let go of trees that are old, the oldest first and not many at a time."""
+        """Discard expired trees, oldest first and at a limited rate."""
         self._renewable = min(self._renewable, 0.0) + (now - self._now) * _RENEWED_KEYS_A_SECOND
         self._now = now
-        # One that nobody goes on with would keep tables from being removed.
+        # An abandoned cursor would keep tables from being deleted.
         self._changes.cursors.clear()
         followed = self._changes.followed
         while followed and self._renewable > 0:
@@ -59,9 +63,9 @@ class Trees:
             self._changes.forget(head)
 
     def roots(self, heads: Sequence[bytes]) -> Generator[None, bytes, list[int]]:
-        """Return the partitions' roots, ``DAMAGED`` for a copy that cannot be read."""
+        """Return the partitions' roots, with ``DAMAGED`` for a replica that cannot be read."""
         trees: dict[bytes, Tree | None] = {}
-        # The second time only what was written during the first one is left to do, so they are as of nearly one moment.
+        # The second pass only applies the writes made during the first, so all roots are from nearly the same moment.
         for head in (*heads, *heads):
             try:
                 trees[head] = yield from self.tree(head)
@@ -70,10 +74,10 @@ class Trees:
         return [DAMAGED if tree is None else tree.root() for tree in trees.values()]
 
     def tree(self, head: bytes) -> Generator[None, bytes, Tree]:
-        """Return the tree of the partition whose keys begin with ``head``, as of the call or later.
+        """Return the tree of the partition whose keys begin with ``head``. It includes all writes before the call.
 
         Raises:
-            CorruptionError: a part of the copy is damaged.
+            CorruptionError: Part of the replica is corrupt.
         """
         changes = self._changes
         changes.written.discard(head)
@@ -92,10 +96,10 @@ class Trees:
         return partition.tree
 
     def read(self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]) -> Generator[None, bytes, None]:
-        """Hand the partition's records to ``take``, a slice a turn.
+        """Pass the partition's records to ``take``, one slice at a time.
 
         Raises:
-            CorruptionError: a part of the copy is damaged.
+            CorruptionError: Part of the replica is corrupt.
         """
         start = head
         while True:
@@ -110,7 +114,9 @@ class Trees:
     def read_deaths(
         self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]
     ) -> Generator[None, bytes, None]:
-        """Do the same, and find out anew when the first record there is dead: earlier ones may have been removed."""
+        """Scan like :meth:`read` and recompute ``earliest_expiry``, since the earliest records may have been
+        removed.
+        """
         before, self.first_death[head] = self.first_death.get(head, inf), inf
 
         def note(pairs: list[tuple[bytes, bytes]]) -> None:
@@ -132,12 +138,12 @@ class Trees:
         return partition
 
     def _catch_up(self) -> int:
-        """Have trees count what is stored at some of the keys that were written; return how many it was."""
+        """Apply one slice of pending changes to the trees, and return the cost in records."""
         noted = self._changes.take(_SLICE_KEYS)
         records = self._replica.present(list(noted))
         for (key, old), new in zip(noted.items(), records, strict=True):
             head = key[:ENGINE_HEAD_BYTES]
-            # One that was damaged has been forgotten.
+            # The tree of a corrupt partition has been discarded.
             if head in self._changes.followed:
                 self._changes.followed[head].tree.replace(key, old, new)
                 if new is not None:

@@ -1,7 +1,7 @@
-"""Whole partitions: a node that lacks its copy is sent all records of another owner, without a comparison before.
+"""Partition streaming: an owner sends all records of a partition to a node that lacks it, without a comparison.
 
-What was written to both meanwhile is merged, as with any WRITE. Whoever counts a partition as complete compares it
-afterwards.
+Concurrent writes to either replica are merged, as for any WRITE. The receiver must compare the replicas afterwards
+before it treats the partition as complete.
 """
 
 from __future__ import annotations
@@ -20,41 +20,41 @@ from kvbus_modes.ap.repair.salvage import send_readable
 from kvbus_modes.ap.replica.store import Replica
 
 _BATCH_KEYS = 256
-"""How many records go in one WRITE: about a millisecond of work for each of the two nodes."""
+"""The number of records in one WRITE, which is about a millisecond of work for each of the two nodes."""
 _FEW_KEYS = 512
 _BATCHES_UNDER_WAY = 8
-"""After so many the sender waits for the last one's acknowledgement."""
+"""The sender waits for an acknowledgement after this many frames."""
 
 
 def has_few(replica: Replica, head: bytes) -> bool:
-    """Say whether so little of a partition is here that it is cheaper to be sent all than to find out what is missing.
+    """Return whether the local replica is so small that streaming the partition is cheaper than reconciling it.
 
     Raises:
-        CorruptionError: a part of the copy is damaged.
+        CorruptionError: Part of the replica is corrupt.
     """
     return len(list(islice(replica.scan(head, head + AFTER_ALL), _FEW_KEYS))) < _FEW_KEYS
 
 
 def receive(keyspace: Keyspace, partition: int) -> Generator[Ask | None, bytes, None]:
-    """Have the peer send all that it has of a partition.
+    """Ask the peer to stream all its records of a partition.
 
     Raises:
-        UnreadableThere: a part of its copy is damaged, or this node's disk is full.
+        PeerCannotServe: Part of the peer's replica is corrupt, or this node's disk is full.
     """
     yield Ask(frames.BUCKETS, keyspace.space, frames.partition_payload(partition, 0, Tree().sums))
 
 
 def give(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> Generator[Ask | None, bytes, None]:
-    """Send the peer all records whose keys begin with ``head``, in frames of at most ``frame_bytes`` unless that is 0.
+    """Send the peer all records whose keys begin with ``head``. A non-zero ``frame_bytes`` limits the frame size.
 
     Raises:
-        CorruptionError: a part of the replica is corrupt; the peer has acknowledged all readable records.
-        UnreadableThere: the peer stores nothing.
+        CorruptionError: Part of the replica is corrupt. The peer has acknowledged all readable records.
+        PeerCannotServe: The peer does not store the records.
     """
     try:
         yield from _give_intact(replica, head, metrics, frame_bytes)
     except CorruptionError:
-        # This starts over because the peer cannot check by a comparison that the earlier frames were stored.
+        # The transfer restarts, because the peer cannot verify by comparison that it stored the earlier frames.
         yield from send_readable(replica, head, [None], frame_bytes)
         raise
 

@@ -1,18 +1,18 @@
-"""Partitions on their way to this node: copied in advance, then taken over.
+"""Rebalancing on the target node, which first copies a partition and then takes it over.
 
-==============  ==================================================================================================
-phase           ends when
-==============  ==================================================================================================
-wanted          all records of an owner are here; it goes on serving, and the topology gets this node as the owner
-taken over      the last owner, which counts no more, has sent what was written since; or, if it has lost its list
-                of that, both copies are compared once more
-==============  ==================================================================================================
+A move has two phases:
 
-Where the last owner is lost or being filled, all others are compared with. Both phases begin anew after whatever broke
-them off, and then cost only what is still missing.
+- Copy: The target copies all records from an owner, which continues to serve requests. The topology then makes the
+  target an owner.
+- Takeover: The source no longer counts towards quorums, and it sends the records written since the copy began. If it
+  has lost its list of changed keys, the two replicas are reconciled again instead.
 
-If the source is corrupt, another owner supplies the copy. At the takeover the source sends the records that it can
-still read, and all other owners are compared with. A target whose own copy is corrupt drops it and starts again.
+If the source is lost or rebuilding, the target reconciles with all other owners. Both phases restart after any
+interruption, and they then transfer only the missing records.
+
+If the source is corrupt, another owner supplies the copy. At the takeover, the source sends the records that it can
+still read, and the target reconciles with all other owners. A target whose own replica is corrupt drops it and starts
+again.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ _COPY, _TAKE_OVER, _DISCARD = "copy", "take over", "discard"
 
 @dataclass(slots=True)
 class _Progress:
-    """How far one partition's move is. Work that finds its instance replaced has become obsolete."""
+    """The progress of one partition's move. A task is obsolete if its instance has been replaced."""
 
-    # By peer and space: the name of the peer's list of all keys that the copy here may lack.
+    # By peer and space, the ID of the peer's list of all keys that the local replica may lack.
     lists: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
     # The peers that have sent all their readable records since the takeover.
     heard: set[NodeIndex] = field(default_factory=set[NodeIndex])
     corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
-    # The copy here has to be dropped before the move continues.
+    # Whether the local replica must be dropped before the move continues.
     is_corrupt_here: bool = False
-    # The dropped copy may have held writes that the source never had, so the source alone is not enough.
+    # The dropped replica may have held writes that the source never had, so the source alone is not enough.
     was_corrupt_here: bool = False
 
 
 class Moving:
-    """What this node has copied in advance, and from whom it has yet to hear about what it took over."""
+    """Tracks the partitions that this node has copied, and the peers that must still send data for a takeover."""
 
     def __init__(
         self,
@@ -78,9 +78,9 @@ class Moving:
         self._progress: dict[int, _Progress] = {}
 
     def begin(self, out: Effects) -> None:
-        """Go on with whatever is to come here."""
+        """Start or resume all moves to this node."""
         lacks, coming = self._ownership.lacks, wanted(self._topology.state, self._me)
-        # A copy that is not to stay here is removed.
+        # Cancelled moves are forgotten, because their copied records will be removed.
         self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *coming)}
         self.copied.intersection_update(self._progress)
         for partition in coming:
@@ -104,14 +104,14 @@ class Moving:
         return [owner for owner in self._topology.owners[partition] if others >> owner & 1]
 
     def _sources(self, partition: int) -> list[NodeIndex]:
-        """Return whom to compare with before this node counts for a partition."""
+        """Return the peers to reconcile with before this node counts as a replica of the partition."""
         giver, heard = self._ownership.lacks.get(partition), self._progress[partition].heard
         if giver is not None and giver not in heard:
             return [giver]
         return [owner for owner in self._other_owners(partition) if owner not in heard]
 
     def _giver(self, partition: int) -> NodeIndex | None:
-        """Return whom to copy a partition from: the source unless it is corrupt or lost, or else another owner."""
+        """Return the node to copy from, which is the source, or another owner if the source is corrupt or lost."""
         giver, corrupt = giver_of(self._topology.state, partition), self._progress[partition].corrupt_peers
         if giver is not None and giver not in corrupt:
             return giver
@@ -166,7 +166,7 @@ class Moving:
         if not has_all and self._sources(partition):
             return
         if progress.heard and progress.heard <= progress.corrupt_peers and partition not in self.copied:
-            # No intact replica has been copied, so this one would report keys as absent that exist.
+            # No intact replica has been copied, so the local replica would report existing keys as absent.
             progress.heard.clear()
             return
         self._ownership.has_taken(partition)
@@ -174,7 +174,10 @@ class Moving:
         del self._progress[partition]
 
     def _get_rest(self, peer: NodeIndex, partition: int, progress: _Progress) -> Generator[Ask | None, bytes, bool]:
-        """Get what ``peer`` has and this copy lacks; say whether ``peer`` lacks nothing of what it had itself."""
+        """Fetch the records that the local replica lacks from ``peer``.
+
+        Return whether the peer's replica is complete.
+        """
         is_whole = True
         progress.corrupt_peers.discard(peer)
         for keyspace in list(self._keyspaces.values()):
@@ -199,7 +202,7 @@ class Moving:
             self.copied.discard(partition)
 
     def _discard(self) -> Work:
-        """Drop the corrupt copies. They may hold hints or new writes, so other nodes get their records first."""
+        """Drop the corrupt replicas. They may hold hints or new writes, so other nodes receive their records first."""
         for partition in [partition for partition, progress in self._progress.items() if progress.is_corrupt_here]:
             with suppress(ReadOnly, UnreadableThere):
                 for keyspace in list(self._keyspaces.values()):

@@ -1,8 +1,8 @@
-"""Filling: a node that lacks what it had gets it back from the other owners, and until then it answers no reads.
+"""Rebuilding: a node that has lost its data fetches it from the other owners and serves no reads until it is done.
 
-Each partition is sent whole by one owner, and all owners send at the same time. Then it is compared with every one of
-them: until that is done it may lack what only one of them has. Progress is tracked per keyspace and partition,
-because a newer topology may add either while the rebuild runs.
+One owner streams each partition, and all owners stream in parallel. Each partition is then compared with every owner,
+because some records may exist on only one of them. Progress is tracked per keyspace and partition, because a newer
+topology may add either while the rebuild runs.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from kvbus_modes.ap.replica.store import Replica
 
 
 class Filling:
-    """From whom this node gets what, and with whom all its copies have been compared.
+    """Tracks the peer that streams each partition, and the peers with which each replica has been compared.
 
-    ``shared`` has for each peer the partitions that both own; ``exchange`` is the name of the work that fills.
+    ``shared`` maps each peer to the partitions that both nodes own. ``exchange`` is the name of the background task
+    that performs the rebuild.
     """
 
     def __init__(
@@ -44,19 +45,19 @@ class Filling:
         self._background = background
         self._shared = shared
         self._exchange = exchange
-        # Who is sending partitions.
+        # The peers that are currently streaming partitions.
         self._sources: set[NodeIndex] = set()
-        # By the head of a partition's keys, who sends it; None when that is over.
+        # By partition key prefix, the peer that streams the partition, or None once streaming has finished.
         self._source: dict[bytes, NodeIndex | None] = {}
-        # By the head of a partition's keys, the peers (bits) whose replicas have been compared with this one.
+        # By partition key prefix, the mask of the peers whose replicas have been compared with the local one.
         self._compared: dict[bytes, int] = {}
-        # The heads of the replicas that have been compared with all other owners under a current topology.
+        # The key prefixes of the replicas that have been compared with all other owners under a current topology.
         self._rebuilt: set[bytes] = set()
-        # The peers (bits) that are still needed; None when that has to be computed again.
+        # The mask of the peers that are still needed, or None if it must be recomputed.
         self._awaited: int | None = None
 
     def begin(self) -> None:
-        """Take note that this node lacks what it had."""
+        """Start a rebuild and discard any earlier progress."""
         self._replica.is_filling = True
         self._source.clear()
         self._compared.clear()
@@ -64,20 +65,21 @@ class Filling:
         self._awaited = None
 
     def renew(self) -> None:
-        """Follow a newer topology, which may have other keyspaces and owners."""
+        """Apply a newer topology, which may have different keyspaces and owners."""
         self._awaited = None
 
     def complete_at(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
-        """Return the heads of the shared partitions for which a comparison with ``peer`` counts.
+        """Return the key prefixes of the shared partitions for which a comparison with ``peer`` counts.
 
-        It does not count while the peer is a rebalancing target: the source may hold writes that the peer lacks.
+        A comparison does not count while the peer is a rebalancing target, because the source may hold writes that the
+        peer lacks.
         """
         moves = self._context.topology.state.moves
         pending = {partition for partition, move in moves.items() if move.taker == peer and move.giver is not None}
         return [keyspace.engine_head(partition) for partition in self._shared.get(peer, ()) if partition not in pending]
 
     def compared(self, peer: NodeIndex, heads: Sequence[bytes]) -> None:
-        """Record that this node has everything that ``peer`` had of the partitions with these heads."""
+        """Record that this node has all records that ``peer`` had in the partitions with these key prefixes."""
         for head in heads:
             self._compared[head] = self._compared.get(head, 0) | 1 << peer
         self._awaited = None
@@ -91,7 +93,10 @@ class Filling:
         return not self._awaited
 
     def _note_rebuilt(self) -> int:
-        """Record which replicas are rebuilt, so that they need no later owner; return the peers that others need."""
+        """Mark completed replicas as rebuilt, and return the mask of the peers that the remaining replicas need.
+
+        A rebuilt replica does not have to be compared with owners that are added later.
+        """
         topology, me, awaited = self._context.topology, 1 << self._context.me, 0
         for partition, owners in enumerate(map(mask_of, topology.owners)):
             heads = (keyspace.engine_head(partition) for keyspace in self._keyspaces.values())
@@ -104,22 +109,22 @@ class Filling:
         return awaited
 
     def take_from(self, peer: NodeIndex, keyspace: Keyspace) -> Generator[Ask | None, bytes, None]:
-        """Have ``peer`` send partitions that nobody else sends, until all are here."""
+        """Stream the partitions that no other peer is sending from ``peer``, and wait until all streams finish."""
         if peer not in self._shared:
             # The peer has left the cluster since this exchange began.
             raise UnreadableThere
         self._sources.add(peer)
-        # A request that was lost with its link.
+        # An earlier request to this peer may have been lost with its link.
         self._source = {head: source for head, source in self._source.items() if source != peer}
         partitions = self._shared[peer]
         first = len(partitions) * list(self._shared).index(peer) // len(self._shared)
         for partition in (*partitions[first:], *partitions[:first]):
             head = keyspace.engine_head(partition)
-            # What is damaged, here or there, is left to the comparison.
+            # Corruption on either node is left for the comparison to handle.
             with suppress(CorruptionError, UnreadableThere):
                 if head not in self._source and has_few(self._replica, head):
                     self._source[head] = peer
-                    # To read it afterwards is cheaper than to follow what comes.
+                    # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
                     self._replica.changes.forget(head)
                     yield from receive(keyspace, partition)
                     yield from self._trees.tree(head)
@@ -129,6 +134,6 @@ class Filling:
         yield from self.pause()
 
     def pause(self) -> Generator[Ask | None, bytes, None]:
-        """Wait as long as partitions are sent here: a comparison would have them sent twice."""
+        """Wait while partitions are being streamed to this node, because a comparison would transfer them twice."""
         while self._sources & self._background.peers(self._exchange):
             yield None

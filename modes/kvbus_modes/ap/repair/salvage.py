@@ -1,4 +1,4 @@
-"""Salvage: send other nodes the records of a partition that can still be read around its corrupt blocks."""
+"""Salvage, which sends other nodes the readable records of a partition and skips its corrupt blocks."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from kvbus_modes.ap.replica.store import Replica
 _BATCH_KEYS = 128
 _PROBES_PER_TURN = 16
 _EXTRA_KEY_BYTES = 32
-"""The search for the end of a corrupt range tells keys apart that are this much longer than the last readable one."""
+"""The search for the end of a corrupt range resolves keys up to this many bytes longer than the last readable key."""
 
 
 def send_readable(
     replica: Replica, head: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
 ) -> Generator[Ask | None, bytes, None]:
-    """Send the readable records of the partition ``head``; the receiver None is the peer of the running work.
+    """Send the readable records of the partition ``head``. A receiver of None stands for the task's own peer.
 
     Raises:
-        UnreadableThere: a receiver did not store a record.
+        PeerCannotServe: A receiver did not store a record.
     """
     start: bytes | None = head
     while start is not None:
@@ -45,7 +45,7 @@ def write_to(
     """Write records to each receiver and wait for its acknowledgement.
 
     Raises:
-        UnreadableThere: a receiver did not store a record.
+        PeerCannotServe: A receiver did not store a record.
     """
     for receiver in receivers:
         refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
@@ -54,7 +54,7 @@ def write_to(
 
 
 def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Return up to ``most`` records from ``start`` on, and whether corruption ended the scan."""
+    """Return up to ``most`` records starting at ``start``, and whether corruption stopped the scan."""
     pairs: list[tuple[bytes, bytes]] = []
     try:
         # extend keeps the records that came before an exception.
@@ -65,7 +65,7 @@ def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[
 
 
 def _skip_corruption(replica: Replica, head: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:
-    """Return a key behind the corrupt range at ``start``, or None if that range reaches the partition's end.
+    """Return a key after the corrupt range at ``start``, or None if that range reaches the partition's end.
 
     An engine does not report where a corrupt block ends. So keys are treated as numbers, and an exponential search and
     a binary search find one at which a scan succeeds. If a probe hits a second corrupt block, the records between the

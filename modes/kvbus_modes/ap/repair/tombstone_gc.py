@@ -1,13 +1,14 @@
-"""Collection: what was deleted or has expired is forgotten by all nodes together, or else it would come back.
+"""Tombstone garbage collection, which removes deleted and expired records from all nodes together.
 
-A tombstone is what keeps an old value from returning, so it goes only when no old value is left anywhere. Once a record
-has been dead for the grace time, an owner asks *every* member; and again after a pause, when all have delivered what
-they had sent by then. Only if each, both times, has exactly this record or nothing, all remove it, unless it has
-changed since.
-Source: PEER_PROTOCOL.md, "Collection".
+A tombstone keeps an old value from being resurrected, so it may be removed only when no old value remains anywhere.
+Once a record has been deleted or expired for the grace period, an owner asks *every* member about it. The owner asks a
+second time after a pause, when all frames that the members had sent by the first round have been delivered. If every
+member has exactly this record or no record in both rounds, all members purge it, unless it has changed since. Source:
+PEER_PROTOCOL.md, "Collection".
 
-The first owner begins. Another one does so after as many times the grace time as it is far behind: the first may have
-lost the record. What one node removes a moment before another may come back from there; it is collected again.
+The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts it
+too, because the first owner may have lost the record. A node that purges a record slightly earlier than another may
+receive it back from that node. The record is then collected again.
 """
 
 from __future__ import annotations
@@ -35,16 +36,16 @@ from kvbus_modes.ap.versions.expiry import dead_since
 COLLECTION_JOB = "collection"
 _LONGEST_PAUSE_SECONDS = 30.0
 _ASKED_KEYS = 256
-"""How many keys are asked about in one frame: 1 ms of work for each member."""
+"""The number of keys in one COLLECT request, which is about 1 ms of work for each member."""
 _MOST_KEYS = 1 << 16
-"""How many keys are collected at once; the others have their turn afterwards."""
+"""The most keys in one collection. The remaining keys wait for a later one."""
 
 Prints = dict[bytes, int]
 """Fingerprints of records by engine key."""
 
 
 class Collection:
-    """What this node collects, and its answers to others that do."""
+    """Runs the collections that this node initiates, and responds to those of other members."""
 
     def __init__(
         self,
@@ -61,29 +62,31 @@ class Collection:
         self._trees = anti_entropy.trees
         self._ownership = ownership
         self._new_batch = new_batch
-        # Under which topology the members agreed.
+        # The topology epoch under which the members agreed.
         self._epoch = context.topology.epoch
         self._grace_ms = context.tombstone_grace_seconds * 1000
         self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
         self.every_seconds = self._pause_seconds / 2
-        # What all members agreed to, and when they are asked again; inf while that is not known yet.
+        # The records that all members agreed to in the first round, and the time of the second round. The time is
+        # infinity until the second round is scheduled.
         self._agreed: Prints = {}
         self._again_at = inf
-        # When to look for what may be due in partitions that have no other owner.
+        # The time of the next scan for collectable records in partitions that have no other owner.
         self._look_at = -inf
-        # When each member has asked this node about keys; it must have delivered all that it had sent by then.
+        # The time of each member's last query. All frames that this node sent before it must be delivered before that
+        # member's second round.
         self._asked_at: dict[NodeIndex, float] = {}
         self._deliveries = Deliveries(
             background, next(ks.space for ks in context.keyspaces.values() if ks.mode == "ap")
         )
-        # What they agreed to twice.
+        # The records that all members agreed to in both rounds.
         self._to_purge: list[Prints] = []
-        # The member (its bit) whose answer is awaited, and those without whom the last attempt had no end.
+        # The mask of the member whose response is awaited, and the mask of the members that blocked the last attempt.
         self._asked = 0
         self._waits_for = 0
 
     def begin(self, tick: Tick, out: Effects) -> None:
-        """Ask about what may be collected, or ask again, if it is time for that."""
+        """Start the first or the second round of a collection, if one is due."""
         if self._epoch != self._context.topology.epoch:
             self._epoch, self._agreed = self._context.topology.epoch, {}
         if COLLECTION_JOB not in tick.jobs:
@@ -113,7 +116,7 @@ class Collection:
             self._begin(self._ask_again(agreed), out)
 
     def proceed(self, out: Effects) -> None:
-        """Have all members remove what they have agreed to."""
+        """Purge the records that were agreed on in both rounds, on all members."""
         while self._to_purge:
             agreed = self._to_purge.pop()
             frame = self._head(frames.PURGE, self._new_batch()) + frames.prints_payload(agreed)
@@ -122,17 +125,18 @@ class Collection:
             self._purge(agreed, out)
 
     def serve(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
-        """Answer which keys may be removed, as far as this node can tell; or remove them.
+        """Respond to COLLECT with the keys that this node agrees to remove, or carry out a PURGE.
 
-        About no keys at all: say whether all that this node had sent when it was asked last has arrived.
+        A COLLECT without keys asks whether all frames that this node sent before the peer's last query have been
+        delivered.
 
         Raises:
-            PeerProtocolError: the frame breaks the protocol.
+            PeerProtocolError: The frame violates the protocol.
         """
         prints = frames.read_prints(frame)
         if head.kind == frames.PURGE:
             if head.epoch == self._context.topology.epoch:
-                # Else somebody may have come who was not asked.
+                # Under a different epoch, a member may have joined that was not asked.
                 self._purge(prints, out)
             return
         records, damage = self._replica.read(list(prints), out)
@@ -150,14 +154,17 @@ class Collection:
         out.send_peer(peer, self._head(frames.ANSWER, head.batch) + agreed)
 
     def status(self) -> dict[str, int]:
-        """Return by name, as far as there are any, the members without whom nothing can be collected."""
+        """Return a named gauge for each member that is blocking the collection."""
         return {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
 
     def _has_delivered(self, asker: NodeIndex) -> bool:
         return self._deliveries.proven_at >= self._asked_at.get(asker, inf)
 
     def _due(self, wall_ms: int) -> list[tuple[bytes, float]]:
-        """Return the heads of partitions in which something may be collected, and since when it must have been dead."""
+        """Return the key prefix of each partition that may have collectable records, with its cut-off time.
+
+        A record is collectable if it was deleted or expired no later than the cut-off time.
+        """
         found: list[tuple[bytes, float]] = []
         for head, first in self._trees.first_death.items():
             owners = self._owners(head)
@@ -174,7 +181,7 @@ class Collection:
         return list(self._owners(head)) == [self._context.me]
 
     def _away(self) -> int:
-        """Return the members (bits) that cannot be asked, this one too if it lacks what it had."""
+        """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
         away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
         return away | self._replica.is_filling << self._context.me
 
@@ -185,7 +192,7 @@ class Collection:
         self._background.begin(COLLECTION_JOB, self._context.me, work, out, urgent=False)
 
     def _look(self, heads: Sequence[bytes]) -> Work:
-        """Read partitions that have no other owner; others are read, and seen to be due, when copies are compared."""
+        """Update the trees of partitions that have no other owner. Anti-entropy does this for all other partitions."""
         for head in heads:
             yield from self._trees.tree(head)
         return b""
@@ -218,7 +225,7 @@ class Collection:
         return b""
 
     def _ask(self, prints: Prints) -> Generator[Ask | None, bytes, Prints]:
-        """Return those of ``prints`` that no other member has otherwise."""
+        """Return the entries of ``prints`` that every other member agrees to remove."""
         for peer in self._others():
             if prints:
                 self._asked = 1 << peer
@@ -228,7 +235,7 @@ class Collection:
         return prints
 
     def _purge(self, prints: Prints, out: Effects) -> None:
-        """Remove those keys whose records have not changed."""
+        """Remove the keys whose records have not changed."""
         found = {
             key: record
             for key, record in zip(prints, self._replica.present(list(prints)), strict=True)
@@ -244,7 +251,7 @@ class Collection:
 
 
 def _choose(found: Prints, latest: float, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-    """Add to ``found`` what has been dead since ``latest`` or longer, while there is room."""
+    """Add the records that were deleted or expired no later than ``latest`` to ``found``, until it is full."""
     for key, record in pairs:
         if dead_since(record) <= latest and len(found) < _MOST_KEYS:
             found[key] = fingerprint(key, record)

@@ -1,21 +1,20 @@
-"""Keys whose own copy is damaged: read from all other replicas, merged, and stored here again.
+"""Repair of corrupt local records, which are read from all other replicas, merged and stored again.
 
-A node that cannot read its copy of a key does not know any more what it acknowledged, and what one other node knows
-need not be all of it: with W = 2 of 3 a version may lie on this node and on any one of the others. So neither a put
-nor a WRITE takes a damaged copy's place before *all* the others were read; until then this node answers no read of
-the key and acknowledges no write of it.
+A node that cannot read a record no longer knows which writes it acknowledged. One other replica may not have all of
+them, because with W = 2 and N = 3 a version may exist on this node and on either of the others. A put or a WRITE
+therefore replaces a corrupt record only after *all* other replicas have been read. Until then, this node serves no
+reads of the key and acknowledges no writes to it.
 
-=================================  ====================  =============================================
-a repair is wanted by              happens               another replica whose copy is damaged as well
-=================================  ====================  =============================================
-a put or delete coordinated here   before it             has nothing to give, but for a delete that saw
-                                                         nothing: it fails
-a WRITE, refused for such keys     in the background     has nothing to give, but for such a delete: it
-                                                         does not write the key anew
-a read                             in the background     makes it fail: nobody has asked for less
-=================================  ====================  =============================================
+Three events trigger a repair. They differ in how they treat another replica whose record is also corrupt:
 
-So where too few copies are left, reads say so until the key is written anew.
+- A put or delete that this node coordinates waits for the repair. The other corrupt record is ignored, except that a
+  delete without a causal context fails.
+- A WRITE is rejected for the corrupt keys, and the repair runs in the background. The other corrupt record is ignored,
+  except that a delete with an empty context does not overwrite the key.
+- A read starts the repair in the background. The other corrupt record makes the repair fail, because no client has
+  asked to overwrite the key.
+
+If too few intact replicas remain, reads therefore report the corruption until the key is overwritten.
 """
 
 from __future__ import annotations
@@ -42,20 +41,23 @@ from kvbus_modes.ap.versions.record import removes_nothing
 from kvbus_modes.ap.versions.siblings import EpochLease, merge
 
 REPAIR_SECONDS = 1.0
-"""How long a repair may take, at most."""
+"""The timeout of a repair."""
 _DEADLINE_SHARE = 0.5
 _MOST_WANTED = 1024
 _KEYS_AT_ONCE = 64
 
 Repaired = Callable[[Mapping[bytes, None] | None, float, Effects], None]
-"""Called once: when all is known that the other replicas know, with the keys of which another copy is damaged or none
-is left; or with None, when one of them did not answer."""
+"""The callback that is called once when a repair finishes.
+
+If all other replicas responded, it receives the keys that are also corrupt on another replica, or all keys if there is
+no other replica. If a replica did not respond, it receives None.
+"""
 
 
 class Repair:
-    """Keys of one replica set that are asked of its other nodes, ``others``: what each has answered so far.
+    """A repair in flight for keys of one replica set, with the responses so far from the nodes in ``others``.
 
-    Those that are written ``anew`` are repaired although another copy is damaged as well.
+    The keys in ``anew`` are being overwritten, so they are repaired even if another replica is also corrupt.
     """
 
     __slots__ = ("anew", "awaited", "found", "id", "keys", "lost", "others", "then", "until")
@@ -71,7 +73,7 @@ class Repair:
         self.id = BatchId(0)
         self.awaited = 0
         self.found: dict[NodeIndex, list[bytes | None]] = {}
-        # Keys of which another node's copy is damaged, too: what the intact ones know need not be all.
+        # The keys that are also corrupt on another node. The intact replicas may lack some of their versions.
         self.lost: dict[bytes, None] = {}
 
     def asked(self) -> list[bytes]:
@@ -79,12 +81,12 @@ class Repair:
         return self.keys[:_KEYS_AT_ONCE]
 
     def part(self) -> tuple[list[bytes], list[bytes], int]:
-        """Return the keys that the others know, their merged records, and how many keys that settles.
+        """Return the keys that can be repaired, their merged records and the number of keys that this round covers.
 
-        Answers may be short, where not all records fitted.
+        A response may be truncated if its records did not all fit in one frame.
 
         Raises:
-            ValueError: siblings cannot be merged into one record.
+            ValueError: The siblings cannot be merged into one record.
         """
         merged: dict[bytes, bytes] = {}
         columns = self.found.values()
@@ -97,7 +99,7 @@ class Repair:
 
 
 class Repairs:
-    """All repairs of this node's copies."""
+    """All repairs of this node's corrupt records."""
 
     def __init__(
         self,
@@ -119,28 +121,29 @@ class Repairs:
         self._new_batch = new_batch
         self._me = links.me
         self.open: dict[BatchId, Repair] = {}
-        # For the background: each key, and whether it is written anew.
+        # The keys queued for background repair. The value is true if the key is being overwritten.
         self._wanted: dict[bytes, bool] = {}
         self._background: Repair | None = None
 
     def after_read(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
-        """Repair in the background what is damaged of ``keys``, as a read's ``records`` tell."""
+        """Queue a background repair for each of ``keys`` that a read's ``records`` mark as corrupt."""
         for key, record in zip(keys, records, strict=True):
             if record == DAMAGED:
                 self._want(key, False)
 
     def after_write(self, keys: Sequence[bytes], records: Sequence[bytes], saw_nothing: bool) -> None:
-        """Repair ``keys``, for which a WRITE of ``records`` was refused, in the background.
+        """Queue a background repair of ``keys``, for which a WRITE of ``records`` was rejected.
 
-        ``saw_nothing`` says that all of them are deletes that had seen nothing.
+        ``saw_nothing`` is true if all records are deletes with an empty context.
         """
         for key, record in zip(keys, records, strict=True):
             self._want(key, not saw_nothing and not removes_nothing(record))
 
     def before_write(self, located: Located, then: Repaired, now: float, out: Effects) -> None:
-        """Repair the keys of puts or deletes, and go on with ``then``; at once where there is no other replica.
+        """Repair the keys of puts or deletes, and then call ``then``.
 
-        It takes no more than half of the time that the operations have.
+        The repair takes at most half of the operations' timeout. If there is no other replica, ``then`` is called
+        immediately.
         """
         others = located.replicas.without(self._me)
         if others.mask:
@@ -153,7 +156,7 @@ class Repairs:
             then(dict.fromkeys(located.engine_keys), now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
-        """Begin the next repair in the background, if there is none."""
+        """Start the next background repair, unless one is running."""
         while self._wanted and self._background is None:
             first, anew = next(iter(self._wanted.items()))
             replicas = self._replicas_of(first)
@@ -165,16 +168,16 @@ class Repairs:
             if replicas.mask >> self._me & 1 and others.mask:
                 self._background = Repair(keys, others, now + REPAIR_SECONDS, anew=keys if anew else (), then=None)
                 if not self._ask(self._background, now, out):
-                    # The next ones have their turn when something happens again.
+                    # The remaining keys wait for the next tick.
                     return
 
     def answered(
         self, node: NodeIndex, batch_id: BatchId, records: list[bytes | None], now: float, out: Effects
     ) -> None:
-        """Take another replica's answer.
+        """Handle another replica's response.
 
         Raises:
-            PeerProtocolError: the answer is not one to what was asked; the repair fails.
+            PeerProtocolError: The response does not match the request. The repair fails.
         """
         repair = self.open[batch_id]
         if not repair.awaited >> node & 1:
@@ -189,17 +192,17 @@ class Repairs:
             self._store(repair, now, out)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
-        """Give up what waits for one of ``nodes``."""
+        """Fail the repairs that are waiting for one of ``nodes``."""
         lost = mask_of(nodes)
         failed = [repair for repair in self.open.values() if repair.awaited & lost]
         for repair in failed:
-            # Their links owe nothing any more, and what they owe from now on is not to be forgiven.
+            # A lost link has no outstanding requests, and requests sent on it later must not be cancelled.
             repair.awaited &= ~lost
         for repair in failed:
             self._end(repair, False, now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
-        """Give up what is past its time, and what only silent nodes hold up."""
+        """Fail the repairs that have timed out or are waiting for an unresponsive node."""
         responsive = self._links.responsive(now)
         for repair in list(self.open.values()):
             if now >= repair.until or repair.awaited & ~responsive:
@@ -208,7 +211,7 @@ class Repairs:
                 self._alarm.by(on_grid(repair.until, LOOK_SECONDS))
 
     def _want(self, key: bytes, anew: bool) -> None:
-        # Beyond the bound it must be met with again.
+        # A key that does not fit in the queue is repaired only when it is accessed again.
         if len(self._wanted) < _MOST_WANTED or key in self._wanted:
             self._wanted[key] = anew or self._wanted.get(key, False)
 
@@ -217,7 +220,7 @@ class Repairs:
         return topology.groups[topology.group_of[partition_of_key(key)]]
 
     def _ask(self, repair: Repair, now: float, out: Effects) -> bool:
-        """Ask all others for the next keys; False where one of them does not answer, and the repair has failed."""
+        """Request the next keys from all other replicas. If one is unresponsive, fail the repair and return False."""
         if repair.others.mask & ~self._links.responsive(now):
             self._end(repair, False, now, out)
             return False
@@ -232,7 +235,7 @@ class Repairs:
         return True
 
     def _store(self, repair: Repair, now: float, out: Effects) -> None:
-        """Store what the others know of the next keys, and ask for the rest."""
+        """Store the merged records of this round, and request the remaining keys."""
         try:
             keys, records, count = repair.part()
             self._replica.repair(keys, records, out)
@@ -240,7 +243,7 @@ class Repairs:
             self._end(repair, False, now, out)
             return
         if any(map(self._lease.continues, records)):
-            # Versions of this lease that only the damaged copy had may be gone: their dots must not come again.
+            # Versions of this lease that only the corrupt record held may be lost. Their dots must not be reused.
             self._lease.end()
         self._metrics.repaired_records_total += len(keys)
         del self.open[repair.id]

@@ -1,6 +1,7 @@
-"""Keys that owners missed while they could not be reached, so that they get them as soon as they are back.
+"""Hints: the keys whose writes an unreachable owner has missed. They are replayed when the owner reconnects.
 
-Bounded and in memory: what is forgotten here, by a restart too, is found by the comparison of copies.
+Hints are kept in memory, and their number is limited. Anti-entropy repairs any write whose hint is dropped or lost in a
+restart.
 """
 
 from __future__ import annotations
@@ -12,17 +13,17 @@ from kvbus.core.quorum import ReplicaSet
 from kvbus.core.types import NodeIndex
 
 MOST_KEYS = 1 << 16
-"""For each owner."""
+"""The limit on hints per owner."""
 
 
 class Hints:
-    """By owner, the engine keys that were written without it; their records are looked up when it is back."""
+    """The engine keys that each owner has missed. The records are looked up when the hints are replayed."""
 
     def __init__(self) -> None:
         self._missed: dict[NodeIndex, dict[bytes, None]] = {}
 
     def add(self, owners: int, keys: Iterable[bytes]) -> None:
-        """Remember ``keys`` for the ``owners`` (bits)."""
+        """Add hints for ``keys`` for each node in the mask ``owners``."""
         for owner in map(NodeIndex, range(owners.bit_length())):
             if owners >> owner & 1:
                 missed = self._missed.setdefault(owner, {})
@@ -30,10 +31,10 @@ class Hints:
                     missed.update(dict.fromkeys(keys))
 
     def add_far(self, missed: int, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
-        """Remember ``keys`` for those that ``missed`` them (bits) as seen from the data centre ``dc``.
+        """Add hints for ``keys`` for the nodes in the mask ``missed``. ``dc`` is the local data centre.
 
-        Of the owners in another one each key is remembered for a single one, and for none where some have it: they tell
-        each other, over shorter ways.
+        In a remote data centre, only one owner gets a hint for each key, and none does if an owner there received the
+        write. The owners in that data centre then reconcile over their local links.
         """
         self.add(missed & replicas.dc_masks.get(dc, 0), keys)
         for far, mask in replicas.dc_masks.items():
@@ -43,9 +44,9 @@ class Hints:
                     self.add(1 << owner, [key for key in keys if crc32(key) % len(owners) == number])
 
     def take(self, owner: NodeIndex) -> list[bytes]:
-        """Return what ``owner`` missed, and forget it."""
+        """Remove and return the keys that ``owner`` missed."""
         return list(self._missed.pop(owner, ()))
 
     def pending(self) -> dict[NodeIndex, int]:
-        """Return how many keys wait for each owner that missed any."""
+        """Return the number of hints for each owner that has any."""
         return {owner: len(missed) for owner, missed in self._missed.items()}

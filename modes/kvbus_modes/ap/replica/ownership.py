@@ -1,13 +1,13 @@
-"""Of which partitions this node is a replica, for whom: what it answers counts towards R and W only there.
+"""Epoch fencing, which decides whether this node's response for a partition counts towards R and W.
 
-Owners change one replica at a time, and a quorum must never be made of what some coordinators take for the owners and
-others do not. So a node counts
+Ownership changes one replica at a time, and a quorum must never mix the owners of different topologies. A node
+therefore does not count:
 
-- for no request under a topology that it does not know yet, and for none from before ``least``;
-- in a partition, for none from before it gained or lost that;
-- in a partition that it took over, for nothing until it has what the last owner had.
+- for a request whose topology epoch it does not know yet, or whose epoch is older than ``least``;
+- for a request whose epoch is from before the node gained or lost the partition;
+- for a partition that it is taking over, until it has all data from the previous owner.
 
-A coordinator whose requests are refused as old has been told of the newer topology by then.
+By the time a request is rejected for a stale epoch, its coordinator has been notified of the newer topology.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ from kvbus_modes.ap.frames import DAMAGED
 
 
 class Ownership:
-    """``lacks`` has the partitions that are yet to be taken over, each with its last owner, if that is there."""
+    """The partitions for which this node counts as a replica, by topology epoch.
+
+    ``pending_takeovers`` maps each partition that is still being taken over to its previous owner, or to None if that
+    owner is lost.
+    """
 
     def __init__(self, me: NodeIndex, topology: Topology) -> None:
         self._me = me
         self._topology = topology
         self._owned = self._partitions()
-        # What was gained or lost before this start is not known: nothing older counts.
+        # Ownership changes from before this start are unknown, so no older epoch is accepted.
         self._oldest = topology.epoch
         self._since: dict[int, Epoch] = {}
         self._taken: dict[int, Epoch] = {}
@@ -36,29 +40,29 @@ class Ownership:
 
     @property
     def epoch(self) -> Epoch:
-        """The newest topology's."""
+        """The epoch of the newest topology."""
         return self._topology.epoch
 
     def renew(self) -> None:
-        """Follow a newer topology."""
+        """Apply a newer topology."""
         owned = self._partitions()
         self._since.update(dict.fromkeys(owned ^ self._owned, self._topology.epoch))
         self._owned = owned
         self._note_moves()
 
     def has_taken(self, partition: int) -> None:
-        """Count for a partition from here on: all that its last owner had is here."""
+        """Start counting as a replica of a partition, now that all data from its previous owner has arrived."""
         del self.lacks[partition]
         self._taken[partition] = self._topology.state.moves[partition].epoch
 
     def refused(self, keys: Sequence[bytes], epoch: int) -> list[int]:
-        """Return the indices of the engine keys for which this node is no replica under the topology ``epoch``."""
+        """Return the indices of the engine keys for which this node is not a replica in topology ``epoch``."""
         if epoch == self._topology.epoch and not self.lacks:
             return []
         return [index for index, key in enumerate(keys) if self._refuses(partition_of_key(key), epoch)]
 
     def refuses_one_of(self, partitions: Iterable[int], epoch: int) -> bool:
-        """Say whether this node is no replica of one of ``partitions`` under the topology ``epoch``."""
+        """Return whether ``partitions`` includes one for which this node is not a replica in topology ``epoch``."""
         if epoch == self._topology.epoch and not self.lacks:
             return False
         return any(self._refuses(partition, epoch) for partition in partitions)
@@ -72,7 +76,7 @@ class Ownership:
         return {partition for partition, owners in enumerate(self._topology.owners) if self._me in owners}
 
     def _note_moves(self) -> None:
-        """Note which partitions are to be taken over."""
+        """Recompute the pending takeovers from the topology."""
         moves = self._topology.state.moves
         self._taken = {
             each: epoch for each, epoch in self._taken.items() if each in moves and moves[each].epoch == epoch
@@ -85,7 +89,7 @@ class Ownership:
 
 
 def without(records: Sequence[bytes | None], indices: Sequence[int]) -> list[bytes | None]:
-    """Return the records of an answer that says nothing of those at ``indices``."""
+    """Return a copy of ``records`` in which those at ``indices`` are marked as unreadable."""
     told = list(records)
     for index in indices:
         told[index] = DAMAGED

@@ -1,4 +1,4 @@
-"""What this node's own copy does for its peers: it merges what they write, and answers what they read and scan."""
+"""The replica's handlers for WRITE, READ and SCAN requests from peers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kvbus_modes.ap.versions.record import without_values
 
 
 class Serving:
-    """Answers that leave when the disk has what they tell of."""
+    """Handles peer requests. A response is sent only when the data that it reflects is durable."""
 
     def __init__(
         self, *, replica: Replica, repairs: Repairs, relays: Relays, metrics: Metrics, ownership: Ownership
@@ -33,10 +33,10 @@ class Serving:
         self._ownership = ownership
 
     def write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
-        """Merge a WRITE's records; those whose copy here is damaged fail, and are repaired in the background.
+        """Merge a WRITE's records. Keys with a corrupt local record are rejected and repaired in the background.
 
         Raises:
-            PeerProtocolError: the frame breaks the protocol; nothing was stored, unless a copy here is damaged.
+            PeerProtocolError: The frame violates the protocol. Nothing was stored, unless a local record is corrupt.
         """
         keys, records = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
         payload, digest = frame[frames.WRITE_HEAD_BYTES :], frame[HEAD_BYTES : frames.WRITE_HEAD_BYTES]
@@ -67,10 +67,10 @@ class Serving:
                 self._replica.when_durable(lsn, acknowledge)
 
     def read(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
-        """Answer a READ; damaged copies are named as that.
+        """Respond to a READ, and mark corrupt records as unreadable.
 
         Raises:
-            PeerProtocolError: the frame breaks the protocol.
+            PeerProtocolError: The frame violates the protocol.
         """
         keys, path = frames.read_keys(frame), b""
         flags = head.flags & frames.EXPLAIN if keys else 0
@@ -90,10 +90,10 @@ class Serving:
         self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
 
     def scan(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
-        """Answer a SCAN, or that a copy in its range is damaged.
+        """Respond to a SCAN with the records in its range, or report that the range is unreadable.
 
         Raises:
-            PeerProtocolError: the frame breaks the protocol.
+            PeerProtocolError: The frame violates the protocol.
         """
         start, end, prefix, limit = frames.read_scan(frame)
         is_moving = self._replica.is_filling or self._ownership.refuses_one_of(partitions_of(start, end), head.epoch)

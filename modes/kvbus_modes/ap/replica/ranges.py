@@ -1,4 +1,4 @@
-"""Ranges of sorted keys: what one replica answers to a SCAN, and how much of it at once."""
+"""Range reads on one replica, and the limits on the size of a SCAN response."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kvbus_modes.ap.versions.incoming import all_sound
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, spans
 
 ANSWER_WORK = 1024
-"""How much one answer may give its coordinator to do, in plain records; more than this many it never holds."""
+"""The most work that one response may cause its coordinator, in simple records. It also limits the record count."""
 _ANSWER_BYTES = 1 << 20
 _CONTEXT_BYTES_A_RECORD = 16
 _SIBLING_WORK = 4
 
 
 class Range(NamedTuple):
-    """One replica's answer: sorted engine keys, their records, and whether it reaches to the end of what was asked.
+    """A replica's scan response: sorted engine keys, their records and whether the end of the range was reached.
 
-    ``work`` is what this node's own records take to read; 0 in a peer's answer.
+    ``work`` is the estimated cost of reading local records. It is 0 in a response from a peer.
     """
 
     keys: list[bytes]
@@ -30,7 +30,7 @@ class Range(NamedTuple):
     work: int = 0
 
     def answers(self, start: bytes, end: bytes, prefix: bytes) -> bool:
-        """Say whether a peer may answer this to what it was asked: ascending keys inside, with sound records."""
+        """Return whether this is a valid response, with ascending keys in the requested range and valid records."""
         keys = self.keys
         if not keys:
             return self.exhausted
@@ -42,7 +42,7 @@ class Range(NamedTuple):
 
 
 CANNOT_SAY = Range([], [], False)
-"""The answer of a replica whose copy is damaged."""
+"""The response of a replica that is corrupt, rebuilding or being moved."""
 
 
 def partitions_of(start: bytes, end: bytes) -> range:
@@ -51,7 +51,7 @@ def partitions_of(start: bytes, end: bytes) -> range:
 
 
 def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int) -> Range:
-    """Read the local copy between two engine keys of one space: up to ``limit`` records, and what one answer holds."""
+    """Read up to ``limit`` local records between two engine keys of one space, within the limits of one response."""
     if replica.is_filling:
         return CANNOT_SAY
     keys: list[bytes] = []
@@ -71,9 +71,10 @@ def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: in
 
 
 def work_of(record: bytes) -> int:
-    """Estimate what checking, merging and reading ``record`` takes: contexts and siblings are parsed, values are not.
+    """Estimate the cost of validating, merging and reading ``record``.
 
-    A record of one sibling with the usual context counts 1 or 2: about 2 µs.
+    Contexts and siblings have to be parsed, but values do not. A record with one sibling and a typical context costs 1
+    or 2 units, which is about 2 µs.
     """
     if record.startswith(ONE_SIBLING) and len(record) >= ONE_BYTES:
         context_bytes: int = ONE.unpack_from(record)[7]

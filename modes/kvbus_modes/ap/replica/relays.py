@@ -1,7 +1,8 @@
-"""Writes cross the link to another data centre once: one owner there, the relay, passes them on to the others.
+"""Cross-data-centre relays, which let a write cross the WAN once per remote data centre.
 
-Those others owe the coordinator no answer, so this is for writes that near owners can acknowledge by themselves. Where
-a relay does not say that it has passed a write on, the coordinator keeps hints for them.
+One owner in the remote data centre, the relay, passes the write on to the other owners there. These owners do not
+respond to the coordinator, so relays are used only if the local owners can satisfy the quorum. If a relay does not
+confirm that it passed a write on, the coordinator stores hints for the owners behind it.
 """
 
 from __future__ import annotations
@@ -21,24 +22,25 @@ from kvbus_modes.ap.replica.hints import Hints
 
 
 class Relays:
-    """This node's part at both ends of a long link."""
+    """Implements both roles in relaying, the coordinator's and the relay's."""
 
     def __init__(self, links: Links, topology: Topology, hints: Hints, new_batch: Callable[[], BatchId]) -> None:
         self._links = links
         self._topology = topology
         self._hints = hints
         self._new_batch = new_batch
-        # Whose last acknowledgement said that they pass writes on (bits): no earlier version, no node with a full disk.
+        # The mask of the nodes whose last acknowledgement said that they can relay. Older releases and nodes with a
+        # full disk cannot.
         self._able = 0
-        # By batch and relay: the owners behind it (bits), and the keys.
+        # By batch and relay, the mask of the owners behind the relay and the keys of the write.
         self._open: dict[BatchId, dict[NodeIndex, tuple[int, Sequence[bytes]]]] = {}
 
     # ── the coordinator ──
 
     def choose(self, batch: WriteBatch, direct: int, now: float) -> int:
-        """Take the owners that a relay is to serve out of those that ``batch`` awaits; return the relays (bits).
+        """Choose the relays for ``batch``, stop awaiting the owners behind them and return the mask of the relays.
 
-        ``direct`` (bits) are those whose own acknowledgements are wanted.
+        ``direct`` is the mask of the owners that must acknowledge the write themselves.
         """
         replicas, links = batch.replicas, self._links
         there = batch.awaited & links.responsive(now)
@@ -48,7 +50,7 @@ class Relays:
         relays = 0
         for site in replicas.dc_masks.values():
             able = [node for node in replicas.nodes if (site & ~near & there & self._able) >> node & 1]
-            # Always the same one, so that the writes of a key keep their order.
+            # A coordinator always uses the same relay, so that its writes to a key stay in order.
             relay = able[links.me % len(able)] if able else None
             if relay is not None and (behind := site & batch.awaited & ~direct & ~(1 << relay)):
                 self._open.setdefault(batch.id, {})[relay] = behind, batch.versions.located.engine_keys
@@ -57,7 +59,7 @@ class Relays:
         return relays
 
     def acknowledged(self, node: NodeIndex, batch: BatchId, flags: int) -> None:
-        """Take the flags of a WRITE_ACK."""
+        """Update the relay state from the flags of a WRITE_ACK."""
         if not flags & frames.RELAYS:
             self.lost([node], batch)
             return
@@ -68,7 +70,10 @@ class Relays:
                 del self._open[batch]
 
     def lost(self, nodes: Sequence[NodeIndex], only: BatchId | None = None) -> None:
-        """Rely on ``nodes`` no longer; they may not have passed on the batch ``only``, or else any that is open."""
+        """Stop using ``nodes`` as relays, and store hints for the writes that they may not have passed on.
+
+        Hints are stored for the batch ``only`` if it is given, and otherwise for all batches in flight.
+        """
         if not self._able and not self._open:
             return
         self._able &= ~mask_of(nodes)
@@ -94,9 +99,10 @@ class Relays:
         kept: Mapping[bytes, bytes],
         out: Effects,
     ) -> int:
-        """Give the near owners what was stored of a WRITE, if that asks for it; return the flag for its WRITE_ACK.
+        """Relay a stored WRITE to the other local owners if it requests that. Return the flag for its WRITE_ACK.
 
-        They get this copy's records, not what came: an old value must not travel on behind its tombstone.
+        The owners receive this replica's merged records instead of the incoming ones. Otherwise an old value could be
+        relayed after its tombstone.
         """
         topology, links = self._topology, self._links
         if topology.members[peer].dc == links.dc or head.epoch != topology.epoch:
@@ -126,9 +132,10 @@ class Relays:
 
 
 def _is_met_nearby(requirement: Requirement, near: int, there: int) -> bool:
-    """Say whether the ``near`` nodes of those that are ``there`` (bits) will do.
+    """Return whether the local nodes (mask ``near``) that are responsive (mask ``there``) satisfy the quorum.
 
-    A demand that far ones count towards needs them where a near one fails meanwhile.
+    The result is False for a strict quorum that remote nodes count towards, because it needs them if a local node fails
+    in the meantime.
     """
     if requirement.demanded and any(mask & ~near for mask, _ in requirement.clauses):
         return False

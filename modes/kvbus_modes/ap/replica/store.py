@@ -1,4 +1,4 @@
-"""This node's own copy: merge what arrives, read, and answer nobody before the disk has it."""
+"""The local replica's storage layer, which reads records, merges incoming ones and holds responses until commit."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
 _MOST_TOLD = 1000
 _MANY_SORTED = 64
-"""From so many keys on one look at their range is cheaper than to look for each."""
+"""With at least this many keys, one scan of their range is cheaper than a lookup of each key."""
 
 Kept: TypeAlias = dict[bytes, bytes]
 """Records by engine key."""
 
 
 class Replica:
-    """The AP mode's view of the engine, and what waits for its log."""
+    """The AP mode's interface to the storage engine, including the callbacks that wait for the commit log."""
 
     def __init__(
         self,
@@ -43,17 +43,17 @@ class Replica:
         told: ChangeLog | None = None,
     ) -> None:
         self._engine = engine
-        # For clients that watch keys.
+        # The change log for clients that watch keys.
         self._told = told or ChangeLog()
         self._lease = lease
         self._metrics = metrics
-        # What was said of damage already, up to a bound.
+        # The corruption messages that have already been logged, up to a limit.
         self._told_damage: dict[str, None] = {}
         self._last_timestamp = 0
         self.changes = Changes()
-        # The nodes (bits) with which it has not been compared since the link to them came back.
+        # The mask of the nodes that this replica has not been compared with since their links recovered.
         self.unequal = 0
-        # Whether it lacks what it had: what is not here may be elsewhere, so it answers no reads.
+        # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
         self.is_filling = is_filling
         self.multi_get = engine.multi_get
         self.scan = engine.scan
@@ -64,7 +64,7 @@ class Replica:
         self.when_synced = waiters.when_synced
 
     def timestamp(self, wall_ms: int) -> int:
-        """Return the next hybrid logical clock stamp: wall ms in the upper 48 bits, a counter in the lower 16."""
+        """Return the next hybrid logical clock value, with Unix ms in the high 48 bits and a counter in the low 16."""
         self._last_timestamp = max(self._last_timestamp + 1, wall_ms << LOGICAL_BITS)
         return self._last_timestamp
 
@@ -76,12 +76,12 @@ class Replica:
         previous: list[bytes | None] | None,
         out: Effects,
     ) -> Lsn:
-        """Store final records; ``payload`` is their encoding, which goes to the log as it is.
+        """Store records without merging them. ``payload`` is their encoding and is appended to the log unchanged.
 
-        ``previous`` is what ``multi_get(keys)`` gives now, if the caller knows it.
+        ``previous`` is the current result of ``multi_get(keys)``, if the caller has it.
 
         Raises:
-            ReadOnly: the disk is full; nothing was stored.
+            ReadOnly: The disk is full. Nothing was stored.
         """
         out.commit = True
         self.changes.note(keys, self.present(keys) if previous is None else previous)
@@ -91,12 +91,13 @@ class Replica:
         return lsn
 
     def slice(self, start: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Return up to ``count`` keys and records of a partition, from the engine key ``start`` on.
+        """Return up to ``count`` keys and records of a partition, starting at the engine key ``start``.
 
-        Right behind the slice before it goes on with that one's scan: to begin one costs more than a slice.
+        A slice that directly follows the previous one reuses its cursor, because starting a scan costs more than
+        reading a slice.
 
         Raises:
-            CorruptionError: a part of the copy is damaged.
+            CorruptionError: Part of the replica is corrupt.
         """
         head = start[:ENGINE_HEAD_BYTES]
         cursor = self.changes.cursors.pop(head, None)
@@ -107,15 +108,15 @@ class Replica:
         return pairs
 
     def read_path(self, key: bytes) -> dict[str, object]:
-        """Return what a read of ``key`` looks into: see :class:`~kvbus.ports.engine.ReadPath`.
+        """Return the structures that a read of ``key`` searches. See :class:`~kvbus.ports.engine.ReadPath`.
 
         Raises:
-            CorruptionError: it meets damage.
+            CorruptionError: The read encountered corrupt data.
         """
         return dict(self._engine.explain(key))
 
     def met_damage(self, error: CorruptionError, out: Effects) -> str:
-        """Count a read that met damage, and say so once for each place; return what is said."""
+        """Count a read that encountered corruption, log each location once and return the error message."""
         self._metrics.damaged_reads_total += 1
         reason = str(error)
         if reason not in self._told_damage and len(self._told_damage) < _MOST_TOLD:
@@ -124,7 +125,9 @@ class Replica:
         return reason
 
     def read(self, keys: list[bytes], out: Effects) -> tuple[list[bytes | None], str]:
-        """Return the records at ``keys``, ``DAMAGED`` for a damaged one, and what is to be said of these, if any."""
+        """Return the records at ``keys``, with ``UNREADABLE`` for each unreadable one, and the reason if there
+        is any.
+        """
         if self.is_filling:
             return [DAMAGED] * len(keys), FILLING
         try:
@@ -137,7 +140,7 @@ class Replica:
         return records, damage if damaged else ""
 
     def read_each(self, keys: Sequence[bytes]) -> tuple[list[bytes | None], list[int]]:
-        """Return the records at ``keys``, None for a damaged one, and the indices of the damaged ones."""
+        """Return the records at ``keys``, with None for each corrupt one, and the indices of the corrupt records."""
         records: list[bytes | None] = []
         damaged: list[int] = []
         for index, key in enumerate(keys):
@@ -146,14 +149,15 @@ class Replica:
             except CorruptionError:
                 records.append(None)
                 damaged.append(index)
-                # What its tree counts there is not known any more.
+                # The Merkle tree cannot be updated, because the record that it includes for this key is unknown.
                 self.changes.forget(key[:ENGINE_HEAD_BYTES])
         return records, damaged
 
     def present(self, keys: list[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys`` to be replaced; a damaged one, of which no other replica knows, is absent.
+        """Return the records at ``keys`` that a write would replace, treating corrupt records as absent.
 
-        A version that is made over it gets an epoch of its own, as over any absent record, so no dot is given twice.
+        A version that replaces a corrupt record gets a new epoch, as it does for any absent record. No dot is therefore
+        issued twice.
         """
         try:
             return self._engine.multi_get(keys)
@@ -163,15 +167,17 @@ class Replica:
     def merge_in(
         self, keys: list[bytes], records: list[bytes], payload: bytes, digest: bytes, out: Effects
     ) -> tuple[Lsn, Kept]:
-        """Merge records that another node sent; what is new or supersedes is logged as the bytes that came.
+        """Merge records from another node.
 
-        ``digest`` is the sender's :func:`~kvbus_modes.ap.frames.judged_digest`. The second result are the records of
-        which this copy keeps more than was sent.
+        If all are new or supersede the local ones, ``payload`` is logged unchanged.
+
+        ``digest`` is the sender's :func:`~kvbus_modes.ap.frames.write_digest`. The second result holds the merged
+        records that contain more than was sent.
 
         Raises:
-            ReadOnly: the disk is full; nothing was stored.
-            ValueError: a record is not canonical; nothing was stored.
-            CorruptionError: a copy is damaged; nothing was stored.
+            ReadOnly: The disk is full. Nothing was stored.
+            ValueError: A record is not canonical. Nothing was stored.
+            CorruptionError: A local record is corrupt. Nothing was stored.
         """
         present: list[bytes | None] = [None] * len(keys)
         if not self._is_free(keys):
@@ -179,7 +185,7 @@ class Replica:
         return self._merge(keys, records, payload, digest, present, out)
 
     def _is_free(self, keys: list[bytes]) -> bool:
-        """Say whether nothing is stored from the first to the last of many sorted keys: a node that fills gets such."""
+        """Return whether a large batch covers an empty key range of one partition, as is typical during a rebuild."""
         if len(keys) < _MANY_SORTED or keys[0][:ENGINE_HEAD_BYTES] != keys[-1][:ENGINE_HEAD_BYTES]:
             return False
         return next(self.scan(min(keys), max(keys) + b"\0"), None) is None
@@ -187,10 +193,12 @@ class Replica:
     def merge_in_rest(
         self, keys: list[bytes], records: list[bytes], out: Effects
     ) -> tuple[Lsn | None, Kept, list[int]]:
-        """Do the same but for those whose copy here is damaged; return their indices, too, and None if all are.
+        """Merge like :meth:`merge_in`, but skip the keys whose local record is corrupt.
+
+        The third result lists the skipped indices. The LSN is None if all keys were skipped.
 
         Raises:
-            ReadOnly, ValueError: as :meth:`merge_in`.
+            ReadOnly, ValueError: As for :meth:`merge_in`.
         """
         present, damaged = self.read_each(keys)
         intact = sorted(set(range(len(keys))).difference(damaged))
@@ -225,11 +233,11 @@ class Replica:
         return self.store(keys, merged, payload, present, out), kept
 
     def repair(self, keys: list[bytes], records: list[bytes], out: Effects) -> None:
-        """Store what all other replicas know of ``keys``, which were damaged here.
+        """Store the records that were merged from all other replicas for ``keys``, which were corrupt locally.
 
         Raises:
-            ReadOnly: the disk is full; nothing was stored.
-            ValueError: siblings cannot be merged into one record; nothing was stored.
+            ReadOnly: The disk is full. Nothing was stored.
+            ValueError: The siblings cannot be merged into one record. Nothing was stored.
         """
         if keys:
             present = self.present(keys)
@@ -239,12 +247,12 @@ class Replica:
             self.store(keys, merged, write_payload(keys, merged), None, out)
 
     def forget(self, keys: list[bytes], records: list[bytes]) -> int:
-        """Remove the ``records`` as if they had never been, but for those that were replaced; return how many it was.
+        """Purge those ``records`` that are still current, without leaving tombstones. Return how many were purged.
 
-        The caller asks for the commit.
+        The caller must request the commit.
 
         Raises:
-            ReadOnly: the disk is full; nothing was removed.
+            ReadOnly: The disk is full. Nothing was removed.
         """
         found = zip(keys, records, self.present(keys), strict=True)
         removed = {key: record for key, record, present in found if present == record}
@@ -252,22 +260,22 @@ class Replica:
         return len(removed)
 
     def remove(self, present: dict[bytes, bytes]) -> None:
-        """Do the same with what was read in this step.
+        """Purge records that were read in this step, without checking that they are still current.
 
         Raises:
-            ReadOnly: as :meth:`forget`.
+            ReadOnly: The disk is full. Nothing was removed.
         """
         if present:
-            # The engine goes first: if it refuses, the Merkle trees must still count the records.
+            # The engine is called first, because the Merkle trees must still include the records if it fails.
             self._engine.purge(list(present))
             self.changes.remove(present)
             note_removed(self._lease, present.values())
 
     def drop(self, head: bytes) -> bool:
-        """Remove a partition without reading it, and return whether that was possible now.
+        """Remove a partition without reading it. Return False, and do nothing, while writes await a commit.
 
         Raises:
-            ReadOnly: the disk is full; nothing was removed.
+            ReadOnly: The disk is full. Nothing was removed.
         """
         # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
         if self._engine.applied_lsn > self._engine.durable_lsn:

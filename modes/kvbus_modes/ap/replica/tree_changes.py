@@ -1,8 +1,10 @@
-"""What has changed in partitions since their hash trees were last up to date.
+"""Tracking of the writes that have not been applied to the Merkle trees yet.
 
-A write only leaves a note of the record that it replaces: to hash it waits for the next comparison, and a key that is
-written often is hashed once. Invariant: of every key that a tree has ``reached`` it counts the record that is noted,
-and what is stored where none is.
+A write only notes the record that it replaces. Hashing is deferred until the next comparison, so a frequently written
+key is hashed once.
+
+Invariant: For every key below ``reached``, a tree includes the noted record if there is one, and otherwise the stored
+record.
 """
 
 from __future__ import annotations
@@ -16,16 +18,16 @@ from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus.core.merkle import Tree
 
 _NOTE_BYTES = 200
-"""What a note takes in memory beside the record."""
+"""The memory overhead of a noted record."""
 _MOST_NOTED_BYTES = 16 << 20
-"""How much memory the notes may keep; beyond that partitions are read anew."""
+"""The memory limit for noted records. Above it, trees are discarded and later built again."""
 _MOST_LISTED_KEYS = 4096
-"""Of one partition that moves; where more are written, its copies are compared instead."""
+"""The most changed keys listed for a moving partition. If more are written, its replicas are compared instead."""
 _head_of = itemgetter(slice(ENGINE_HEAD_BYTES))
 
 
 class FollowedTree:
-    """The tree of one partition, whose reading began at ``begun_at`` and has come to the key ``reached``."""
+    """The Merkle tree of one partition, whose scan started at ``begun_at`` and has advanced to the key ``reached``."""
 
     __slots__ = ("begun_at", "end", "reached", "tree")
 
@@ -36,29 +38,29 @@ class FollowedTree:
 
 
 class Changes:
-    """The partitions of this node's copy that were written, by the head of their engine keys."""
+    """The changes to the local replica. Partitions are identified by the prefix (``head``) of their engine keys."""
 
     def __init__(self) -> None:
-        # Those that were written since somebody last looked.
+        # The partitions that have been written since they were last checked.
         self.written: set[bytes] = set()
-        # Those that have a tree, the one that was begun first in front.
+        # The partitions that have a Merkle tree, oldest first.
         self.followed: dict[bytes, FollowedTree] = {}
         self.watched: dict[bytes, set[bytes]] = {}
-        # Of partitions that another node copies: a name that no other list has, and the keys written since it began.
+        # For each partition that another node is copying, a unique list ID and the keys written since the list began.
         self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}
-        # Scans that were left in the middle of partitions which have not changed since, and where each goes on.
+        # The suspended scans of partitions that have not changed since, each with the key at which it resumes.
         self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
         self.noted: dict[bytes, bytes | None] = {}
-        # Not less than what they take: a key that is written again counts again.
+        # An upper bound on the memory that ``noted`` uses, because a key is counted each time that it is written.
         self._noted_bytes = 0
 
     def watch(self, head: bytes) -> set[bytes]:
-        """Return a set that the keys of this partition are added to as they are written, until ``watched`` loses it."""
+        """Return a set that collects the keys written in this partition, until it is removed from ``watched``."""
         found = self.watched[head] = set[bytes]()
         return found
 
     def note(self, keys: Sequence[bytes], present: Sequence[bytes | None]) -> None:
-        """Take note of the records that are ``present`` at ``keys`` and about to be replaced."""
+        """Note the records ``present`` at ``keys``, which are about to be replaced."""
         self._change(keys)
         if self.watched:
             for key in keys:
@@ -79,7 +81,7 @@ class Changes:
                     del self.listed[_head_of(key)]
 
     def remove(self, records: Mapping[bytes, bytes]) -> None:
-        """Take purged ``records`` out of the Merkle trees at once, because no scan would find their keys later."""
+        """Remove purged ``records`` from the Merkle trees immediately, because no later scan would find their keys."""
         self._change(records)
         for key, record in records.items():
             counted = self.noted.pop(key, record)
@@ -93,23 +95,23 @@ class Changes:
             self.cursors = {head: cursor for head, cursor in self.cursors.items() if head not in heads}
 
     def drop(self, keys: Iterable[bytes]) -> None:
-        """Let go of the notes of keys that a tree reaches now: it counts what is stored there."""
+        """Discard the noted records of keys that a tree's scan has just reached, because it hashes the stored ones."""
         if self.noted:
             deque(map(self.noted.pop, keys, repeat(None)), 0)
 
     def take(self, count: int) -> dict[bytes, bytes | None]:
-        """Take out the oldest notes, at most ``count``, and return those that trees count."""
+        """Remove up to ``count`` of the oldest noted records, and return those that a tree includes."""
         taken = {key: self.noted.pop(key) for key in list(islice(self.noted, count))}
         if not self.noted:
             self._noted_bytes = 0
         return {key: record for key, record in taken.items() if self._is_counted(key)}
 
     def forget(self, head: bytes) -> None:
-        """Let go of a partition's tree: the next one that is wanted is read anew."""
+        """Discard a partition's tree. It is built again when it is next needed."""
         self.followed.pop(head, None)
 
     def forget_all(self) -> None:
-        """Let go of all trees."""
+        """Discard all trees."""
         self.followed.clear()
         self.noted.clear()
         self.cursors.clear()
@@ -120,7 +122,7 @@ class Changes:
         return partition is not None and key < partition.reached
 
     def _make_room(self) -> None:
-        """Let go of notes that no tree needs; if that is too little, of trees, of those that are being read last."""
+        """Free memory by discarding unneeded noted records, then complete trees and finally trees still being built."""
         being_read = {head: each for head, each in self.followed.items() if each.reached < each.end}
         for kept in (self.followed, being_read, {}):
             self.followed = kept

@@ -1,1 +1,1 @@
-"""Versions of a value, pure: dots, contexts, records, and how they merge."""
+"""Versioning as pure functions: dots, causal contexts, records and merging."""

@@ -1,8 +1,9 @@
-"""Dots and contexts: which writes a write has seen.
+"""Dots and causal contexts. A dot identifies a write, and a context is the set of writes that a write has seen.
 
-A context is an *exact* set of dots: a version vector, which stands for all dots of an actor up to a counter, plus
-single dots that are not contiguous with it. Exactness is the point: a plain vector would claim the dots below a
-single dot too, and a put that carries it would silently delete siblings that its client never saw.
+A context is an *exact* set of dots. It consists of a version vector, which covers all dots of an actor up to a counter,
+and of single dots that are not contiguous with the vector. A plain version vector would also cover the dots below a
+single dot. A put with that vector would silently delete siblings that its client never saw.
+
 Source: RECORD.md, "Context"; Preguiça et al., "Dotted Version Vectors" (2010).
 """
 
@@ -18,19 +19,19 @@ Actor: TypeAlias = tuple[int, int]
 """(server short id u32, epoch u64): one uninterrupted series of events at one server."""
 
 Dot: TypeAlias = tuple[Actor, int]
-"""(actor, counter u64): one event; counters start at 1."""
+"""(actor, counter u64): one event. Counters start at 1."""
 
 ENTRY = Struct("<IQQ")
 ENTRY_BYTES = ENTRY.size
 ACTOR_BYTES = 12
 VERSION = 1
 MAX_ENTRIES = 0xFFFF
-"""The most entries that a decoder takes; clock pruning keeps honest contexts near 50."""
+"""The most entries that the decoder accepts. Contexts that are not forged are far smaller."""
 
 VECTOR_OF_ONE = b"\x01\x01\x00\x00\x00"
-"""The head of a context that is one vector entry; the entry follows."""
+"""The header of a context that consists of one vector entry."""
 SINGLE_DOT = b"\x01\x00\x00\x00\x00"
-"""The head of a context of single dots only; they follow."""
+"""The header of a context that consists only of single dots."""
 
 _HEAD = Struct("<BI")
 _HEAD_BYTES = _HEAD.size
@@ -41,13 +42,14 @@ _NO_EVENTS: _Events = (0, ())
 
 
 class Context:
-    """An immutable exact set of dots; ``EMPTY`` is the empty one."""
+    """An immutable, exact set of dots. ``EMPTY`` is the empty set."""
 
     __slots__ = ("events",)
 
     def __init__(self, events: dict[Actor, _Events]) -> None:
-        # {actor: (upto, singles)}: the dots 1 … upto and the singles, which ascend from upto + 2; never (0, ()).
-        # Whoever passes ``events`` gives it away and keeps this invariant; other modules start from EMPTY or bytes.
+        # {actor: (upto, singles)} holds the dots 1 … upto and the single dots, which ascend from at least upto + 2. No
+        # entry is (0, ()). The caller must uphold this invariant and must not change ``events`` afterwards. Other
+        # modules start from EMPTY or from bytes.
         self.events = events
 
     @staticmethod
@@ -55,12 +57,12 @@ class Context:
         """Decode ``data`` strictly, in time linear in its length.
 
         Raises:
-            ValueError: the bytes are not the canonical encoding of a context.
+            ValueError: The bytes are not the canonical encoding of a context.
         """
         return _decode(data) if data else EMPTY
 
     def to_bytes(self) -> bytes:
-        """Return the canonical encoding; equal contexts give equal bytes. ``b""`` is the empty context."""
+        """Return the canonical encoding, in which equal contexts have equal bytes and the empty context is ``b""``."""
         if not self.events:
             return b""
         vector: list[bytes] = []
@@ -73,7 +75,6 @@ class Context:
         return _HEAD.pack(VERSION, len(vector)) + b"".join(vector + singles)
 
     def contains(self, dot: Dot) -> bool:
-        """Say whether ``dot`` is in the set."""
         actor, counter = dot
         upto, extra = self.events.get(actor, _NO_EVENTS)
         if counter <= upto:
@@ -86,7 +87,7 @@ class Context:
         return join_all((self, other))
 
     def with_dot(self, dot: Dot) -> Context:
-        """Return the set with ``dot`` added: a single dot, folded into the vector only when contiguous."""
+        """Return the set with ``dot`` added. The dot is folded into the vector only if it is contiguous with it."""
         return join_all((self,), (dot,))
 
     def latest(self) -> Iterator[Dot]:
@@ -95,9 +96,9 @@ class Context:
             yield actor, extra[-1] if extra else upto
 
     def clock(self) -> dict[int, int]:
-        """Return {server: number of its events in the set}, epochs summed, by ascending server.
+        """Return {server: number of its events in the set}, summed over epochs and in ascending order of server.
 
-        This is the clock that people read as ``D([Sx, 2], [Sy, 1])``.
+        This is the vector clock that the Dynamo paper writes as ``D([Sx, 2], [Sy, 1])``.
         """
         events: dict[int, int] = {}
         for (server, _), (upto, extra) in sorted(self.events.items()):
@@ -105,7 +106,7 @@ class Context:
         return events
 
     def dots(self) -> list[tuple[Actor, int, int]]:
-        """List the set for debug output: (actor, first counter, last counter) of each run, ascending."""
+        """Return each range of dots as (actor, first counter, last counter), in ascending order, for debug output."""
         runs: list[tuple[Actor, int, int]] = []
         for actor, (upto, extra) in self.events.items():
             if upto:
@@ -151,10 +152,10 @@ def join_all(contexts: Iterable[Context], dots: Iterable[Dot] = ()) -> Context:
 
 
 def covers(data: bytes, start: int, end: int, actor: bytes, counter: int) -> bool:
-    """Say whether the encoded context ``data[start:end]`` contains the dot, without decoding it.
+    """Return whether the encoded context ``data[start:end]`` contains the dot, without decoding the context.
 
-    ``actor`` is the first 12 bytes of the dot's entry. The context must be well-formed; it may be empty.
-    Equal to ``Context.from_bytes(data[start:end]).contains(dot)``, and about five times as fast.
+    ``actor`` is the first 12 bytes of the dot's entry. The context must be well-formed and may be empty. This is
+    equivalent to ``Context.from_bytes(data[start:end]).contains(dot)`` and about five times as fast.
     """
     first = start + _HEAD_BYTES
     place = data.find(actor, first, end)

@@ -1,4 +1,4 @@
-"""How long the values of a record live, and since when none does: its versions are deleted, or have expired."""
+"""Expiry: the remaining TTLs of a record's values, and the time at which all its versions are deleted or expired."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from kvbus_modes.ap.versions.siblings import LOGICAL_BITS
 
 _timestamp = Struct("<Q").unpack_from
 _FLAGS = slice(DOT_END + 8, DOT_END + 9)
-"""Of the first sibling: where that lives always, the record does."""
+"""The flags of the first sibling. If that sibling is a value without a TTL, the record never expires."""
 _LIVES, _DELETED = bytes((VALUE,)), bytes((TOMBSTONE,))
 _TIMESTAMP_IN_SIBLING = ENTRY_BYTES
 
 
 def dead_since(record: bytes) -> float:
-    """Return the time, in ms since 1970, from which on nothing lives in ``record``; inf where something always does.
+    """Return the time (Unix ms) from which ``record`` has no live value, or infinity if a value never expires.
 
-    That of a value with an expiry may lie ahead.
+    The time may be in the future if a value has a TTL.
     """
     if record[_FLAGS] == _LIVES:
         return inf
@@ -51,9 +51,9 @@ def dead_since(record: bytes) -> float:
 
 
 def remaining_lives(record: bytes, wall_ms: int, newest: bool = False) -> list[int | None]:
-    """Return for each value that ``siblings.read`` gives how many ms it has left; None: it does not expire.
+    """Return the remaining TTL in ms of each value that ``siblings.read`` returns, or None if it has no TTL.
 
-    Of equal values, which are one, the longest life counts.
+    Equal values count as one value, which has the longest of their TTLs.
     """
     if record.startswith(ONE_SIBLING) and record[_FLAGS] == _LIVES:
         return [None]
@@ -70,5 +70,5 @@ def remaining_lives(record: bytes, wall_ms: int, newest: bool = False) -> list[i
 
 
 def first_death(pairs: Iterable[tuple[bytes, bytes]]) -> float:
-    """Return the earliest :func:`dead_since` of records with their keys; inf where there is none."""
+    """Return the earliest :func:`dead_since` among the (key, record) pairs, or infinity if there is none."""
     return min([dead_since(record) for _, record in pairs if record[_FLAGS] != _LIVES], default=inf)

@@ -1,7 +1,7 @@
-"""Records that another node sent: checked, and merged with what is here.
+"""Validation and merging of records from other nodes.
 
-The version algebra takes records as well-formed, so nothing from outside reaches it unchecked. The usual records pass
-on their fixed offsets alone; all others are decoded by every rule of RECORD.md.
+The version algebra assumes well-formed records, so every incoming record is validated first. Records with a common
+layout are checked at fixed offsets. All others are decoded and checked against every rule of RECORD.md.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from kvbus_modes.ap.versions.siblings import joined_vector, merge
 from kvbus_modes.ap.versions.version_vectors import counter_at, entry_at
 
 _MAX_SIBLINGS = 4096
-"""Four times the highest cap: what honest replicas come to together, and far from what takes long to read."""
+"""Four times the highest sibling cap. This allows for merges of correct replicas and is still quick to parse."""
 
 
 def check(record: bytes) -> None:
-    """See that ``record`` is canonical, and not longer than honest nodes make them.
+    """Check that ``record`` is canonical and has no more siblings than correct nodes produce.
 
     Raises:
-        ValueError: it is not.
+        ValueError: The record is not canonical or has too many siblings.
     """
     if takes_place(record, None):
         return
@@ -32,10 +32,10 @@ def check(record: bytes) -> None:
 
 
 def check_all(records: Sequence[bytes]) -> None:
-    """See that all of ``records`` are canonical.
+    """Check that all ``records`` are canonical.
 
     Raises:
-        ValueError: one is not.
+        ValueError: A record is not canonical.
     """
     if len(records) < MANY or not all_usual(records):
         for record in records:
@@ -43,7 +43,7 @@ def check_all(records: Sequence[bytes]) -> None:
 
 
 def all_sound(records: Iterable[bytes | None]) -> bool:
-    """Say whether every record that is there is canonical."""
+    """Return whether every record that is not None is canonical."""
     try:
         for record in records:
             if record is not None:
@@ -54,7 +54,7 @@ def all_sound(records: Iterable[bytes | None]) -> bool:
 
 
 def accept(record: bytes, present: bytes | None) -> bytes:
-    """Return ``record`` merged with ``present``, this node's own; the very ``record`` where it is new or supersedes.
+    """Merge ``record`` with the local record ``present``. Return ``record`` itself if it is new or supersedes.
 
     Raises:
         ValueError: ``record`` is not canonical.
@@ -69,7 +69,10 @@ def accept(record: bytes, present: bytes | None) -> bytes:
 
 
 def _follows_all(record: bytes, present: bytes) -> bool:
-    """Say the same of an overwrite whose context has several actors: it is the present record's join."""
+    """Return whether ``record`` is a valid overwrite whose context is exactly the joined context of ``present``.
+
+    This fast path covers contexts with several actors.
+    """
     if len(record) < ONE_BYTES or not record.startswith(ONE_SIBLING):
         return False
     _, _, _, _, counter, _, flags, context_bytes, value_bytes = ONE.unpack_from(record)
@@ -78,6 +81,6 @@ def _follows_all(record: bytes, present: bytes) -> bool:
     context = record[ONE_BYTES : ONE_BYTES + context_bytes]
     if not context or context != joined_vector(present):
         return False
-    # What is here lies inside that context, so it cannot contain the new dot unless the context does.
+    # The local record's context is a subset of this context, so it contains the new dot only if this one does.
     seen: bool = counter <= counter_at(context, entry_at(context, record[DOT_BEGIN : DOT_BEGIN + ACTOR_BYTES]))
     return not seen

@@ -1,6 +1,7 @@
-"""Merges with a record of one sibling, on its bytes: nearly all merges are one, and contexts need no decoding.
+"""Fast paths for merging a record that has one sibling, which covers nearly all merges.
 
-They give what the general way in :mod:`siblings` gives; the unit tests hold one against the other.
+The functions work on the encoded bytes and do not decode contexts. They return the same results as the general path in
+:mod:`siblings`, and the unit tests compare the two.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from kvbus_modes.ap.versions.record import (
 )
 
 _FEW_SIBLINGS = 8
-"""So many are compared one by one with another; of more, the contexts are joined."""
+"""The most siblings that are compared individually. With more, the general path joins their contexts."""
 
 _peek = Struct("<3x12sQ8xBI").unpack_from
-"""Of a record of one sibling: its dot's actor (bytes) and counter, its flags and the length of its context."""
+"""Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
 
 _AFTER_EXPIRY = ONE_BYTES + EXPIRY_BYTES
 _ONE_ENTRY_CONTEXT_BYTES = len(VECTOR_OF_ONE) + ENTRY_BYTES
 
 
 def supersedes(new: bytes, old: bytes) -> bool:
-    """Say whether merging two records of one sibling gives ``new``."""
+    """Return whether merging two single-sibling records gives ``new``."""
     actor, counter, flags, size = _peek(new)
     old_actor, old_counter, old_flags, old_size = _peek(old)
     if counter == old_counter and actor == old_actor:
@@ -40,7 +41,7 @@ def supersedes(new: bytes, old: bytes) -> bool:
     if not size:
         return False
     begin = _AFTER_EXPIRY if flags == EXPIRING else ONE_BYTES
-    # The first test is the usual chain of overwrites, which need not search the context.
+    # The first test matches the common chain of overwrites, which needs no search of the context.
     if not new.startswith(VECTOR_OF_ONE + old[DOT_BEGIN:DOT_END], begin) and not covers(
         new, begin, begin + size, old_actor, old_counter
     ):
@@ -49,13 +50,13 @@ def supersedes(new: bytes, old: bytes) -> bool:
         return True
     begin = _AFTER_EXPIRY if old_flags == EXPIRING else ONE_BYTES
     if actor == old_actor and counter > old_counter and old_size == _ONE_ENTRY_CONTEXT_BYTES and old[begin + 1]:
-        # A lone vector entry ends below its own sibling's dot, so below the new one too.
+        # A context's only vector entry is below its own sibling's dot, and therefore below the new dot too.
         return True
     return not covers(old, begin, begin + old_size, actor, counter)
 
 
 def merge_one(one: bytes, others: bytes) -> bytes | None:
-    """Merge a record of one sibling with one of a few; None where there are more, or the same dot."""
+    """Merge a single-sibling record with ``others``. Return None if that has too many siblings or the same dot."""
     count: int = HEAD.unpack_from(others)[1]
     if count > _FEW_SIBLINGS:
         return None

@@ -1,9 +1,11 @@
-"""The usual overwrite, a column at a time: a version that has seen all that is stored, by the actor that wrote last.
+"""Fast paths for columns of simple overwrites.
 
-Nearly every put of a client that reads before it writes is one, and so is every record that its coordinator sends on.
-Neither needs decoding: the request's context is the stored one with the stored dot's entry moved on, and that is seen
-from the bytes. Whatever is not so simple is left to :mod:`siblings` and :mod:`acceptance`, which know every case; the
-unit tests hold both ways against each other. Source: RECORD.md, "Record" and "Context".
+A *simple overwrite* has seen all stored versions and comes from the actor that wrote last. Nearly every put of a client
+that reads before it writes is a simple overwrite, and so is the record that its coordinator replicates.
+
+Neither needs decoding. The request's context is the stored context with one entry advanced to the stored dot, which a
+comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`. The unit tests compare
+the fast paths with the general ones. Source: RECORD.md, "Record" and "Context".
 """
 
 from __future__ import annotations
@@ -34,13 +36,15 @@ _VECTOR_HEADS = {
     _HEAD_BYTES + count * ENTRY_BYTES: VECTOR_OF_ONE[:1] + count.to_bytes(4, "little")
     for count in range(1, _MAX_ACTORS + 1)
 }
-"""By a context's length: the head that makes it a plain vector."""
+"""The header of a plain version vector, by the length of the context."""
 
 _peek = Struct("<3sIQQ8xBI4x5sIQQ").unpack_from
-"""Of a record of one sibling: head, server, epoch, counter, flags, context length; and of what is at the context's
-place, as one vector entry: its head, server, epoch and counter."""
+"""Unpacks a single-sibling record's header, server, epoch, counter, flags and context length.
+
+It then unpacks the context's header, server, epoch and counter, assuming that the context is one vector entry.
+"""
 _peek_bytes = Struct("<3s12sQ8xBII5s12sQ").unpack_from
-"""The same with the actor as bytes, the value's length, and of the entry: its head, its actor as bytes, its counter."""
+"""Like ``_peek``, but unpacks both actors as bytes and also returns the length of the value."""
 _PEEK_BYTES = ONE_BYTES + _ONE_ENTRY_BYTES
 _head = Struct("<3s12sQ8xBII").unpack_from
 _pack = Struct("<3sIQQQBII").pack
@@ -48,7 +52,7 @@ _actor = Struct("<IQ").unpack
 
 
 MANY = 16
-"""From so many records on it is cheaper to compare them by columns than one by one."""
+"""With at least this many records, checking them by column is cheaper than checking them one by one."""
 
 _FIXED = [
     (begin + at, bytes((byte,)))
@@ -59,18 +63,18 @@ _FIXED = [
     )
     for at, byte in enumerate(what)
 ]
-"""Of a record of one live value with a context of one entry: the bytes that all have, by offset."""
+"""The (offset, byte) pairs common to all records with one value, no TTL and a context of one vector entry."""
 _VALUE_BYTES_AT = ONE_BYTES - 4
 _front = itemgetter(slice(0, _PEEK_BYTES))
 _counters = Struct("<15xQ34xQ").iter_unpack
-"""Of joined fronts: the counter of each dot and that of its context."""
+"""Unpacks the dot's counter and the context's counter from each of the concatenated record prefixes."""
 
 
 def all_usual(records: Sequence[bytes]) -> bool:
-    """Say whether all of ``records`` are canonical, as live versions that have seen one actor, with a lower counter.
+    """Return True if each record is a canonical live version whose context is one entry with a lower counter.
 
-    False says nothing. All bytes at one offset are compared at once, as a stride over the joined fronts of the records:
-    0.2 µs a record where there are hundreds.
+    False is inconclusive. The bytes at one offset in all records are compared at once, as a strided slice of the
+    concatenated record prefixes. This takes 0.2 µs per record for hundreds of records.
     """
     count = len(records)
     fronts = b"".join(map(_front, records))
@@ -95,10 +99,10 @@ def overwrite(
     timestamp: int,
     lease: EpochLease,
 ) -> tuple[list[bytes], list[bytes | None], list[int]]:
-    """Make the versions that are usual overwrites in this ``lease``: their records, and the contexts to answer with.
+    """Create the records and reply contexts for the writes that are simple overwrites within ``lease``.
 
-    Arguments as for :func:`~kvbus_modes.ap.versions.siblings.coordinate`, as columns; a key that comes again needs the
-    empty context. The third result lists the indices of all others, whose records are empty.
+    The arguments are those of :func:`~kvbus_modes.ap.versions.siblings.coordinate`, as columns. A repeated key must
+    have the empty context. The third result lists the indices of all other writes, whose records are empty.
     """
     server, floor, next_epoch = lease.server, lease.floor, lease.next_epoch
     own = server.to_bytes(4, "little")
@@ -147,10 +151,10 @@ def overwrite(
 
 
 def takes_place(record: bytes, present: bytes | None) -> bool:
-    """Say whether ``record``, from another node, is canonical and may stand where ``present``, this node's own, is.
+    """Return True if the incoming ``record`` is canonical and can replace the local ``present`` without a merge.
 
-    True for a usual overwrite and, where nothing is present, for a record of one sibling that has seen nothing or the
-    versions of a few actors. False says nothing: the record may be any other one, and may be damaged.
+    This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
+    context is empty or a vector of a few actors. False is inconclusive, so the record may be valid or malformed.
     """
     if present is None or len(record) < _PEEK_BYTES or len(present) < _PEEK_BYTES:
         return _takes_place(record, present)
@@ -193,7 +197,7 @@ def _takes_place(record: bytes, present: bytes | None) -> bool:
     context = record[begin:value_begin]
     if present is None:
         return counter > 0 and (not context_bytes or _is_vector_without(context, actor, counter))
-    # Its dot cannot lie in the present context: a vector's entry of the same actor ends below the present dot.
+    # The new dot cannot be in the local context, whose entry for the same actor is below the local dot.
     head, last_actor, last_counter, flags, stored, _ = _head(present)
     if head != ONE_SIBLING or actor != last_actor or counter <= last_counter:
         return False
@@ -201,9 +205,9 @@ def _takes_place(record: bytes, present: bytes | None) -> bool:
 
 
 def _moved_on_at(current: bytes, flags: int, stored: int, context: bytes) -> int:
-    """Return where in ``context`` the dot of ``current``'s sibling is, if all else is its stored context; else -1.
+    """Return the offset of ``current``'s dot in ``context``, or -1 if the rest differs from its stored context.
 
-    ``flags`` and ``stored`` are the sibling's flags and the length of its context.
+    ``flags`` and ``stored`` are the flags and the context length of ``current``'s sibling.
     """
     size = len(context)
     head = _VECTOR_HEADS.get(size)
@@ -218,7 +222,7 @@ def _moved_on_at(current: bytes, flags: int, stored: int, context: bytes) -> int
 
 
 def _is_vector_without(context: bytes, actor: bytes, counter: int) -> bool:
-    """Say whether ``context`` is a short canonical vector that does not hold the dot ``(actor, counter)``."""
+    """Return whether ``context`` is a short canonical vector that does not contain the dot ``(actor, counter)``."""
     head = _VECTOR_HEADS.get(len(context))
     if head is None or not context.startswith(head):
         return False

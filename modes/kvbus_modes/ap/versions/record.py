@@ -1,7 +1,7 @@
-"""The version record's codec: siblings to canonical bytes and back.
+"""The codec of the version record, which converts between siblings and their canonical bytes.
 
-``spans`` finds the siblings without copying values; ``decode_record`` also checks every rule of RECORD.md.
-Source: RECORD.md, "Record".
+``spans`` locates the siblings without copying values. ``decode_record`` also checks every rule of RECORD.md. Source:
+RECORD.md, "Record".
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ EXPIRY = Struct("<Q")
 EXPIRY_BYTES = EXPIRY.size
 
 ONE_SIBLING = b"\x01\x01\x00"
-"""The head of a record of one sibling: most records begin so."""
+"""The header of a record with one sibling, which is the most common case."""
 ONE = Struct("<BHIQQQBII")
-"""Head and first sibling: version, count, server, epoch, counter, timestamp, flags, context and value length."""
+"""The header and first sibling: version, count, server, epoch, counter, timestamp, flags, context and value length."""
 ONE_BYTES = ONE.size
 DOT_BEGIN = HEAD_BYTES
 DOT_END = DOT_BEGIN + ENTRY_BYTES
@@ -39,7 +39,10 @@ _AFTER_DOT = Struct("<QBII")
 
 
 class Sibling(NamedTuple):
-    """One decoded version: ``value`` None is a tombstone, ``expiry_ms`` is Unix time, ``timestamp`` an HLC."""
+    """A decoded version.
+
+    A ``value`` of None is a tombstone. ``expiry_ms`` is Unix time, and ``timestamp`` is a hybrid logical clock value.
+    """
 
     dot: Dot
     context: Context
@@ -49,7 +52,7 @@ class Sibling(NamedTuple):
 
 
 class Span(NamedTuple):
-    """Where a sibling lies in a record: offsets of itself, its context, its value and its end."""
+    """The location of a sibling in a record, as the offsets of its start, its context, its value and its end."""
 
     dot: Dot
     flags: int
@@ -60,10 +63,11 @@ class Span(NamedTuple):
 
 
 def encode_record(siblings: Sequence[Sibling]) -> bytes:
-    """Encode ``siblings``, given in any order.
+    """Encode ``siblings``, which may be in any order.
 
     Raises:
-        ValueError: two have one dot, one is obsolete, a tombstone has an expiry, or a number is over its limit.
+        ValueError: Two siblings have the same dot, a sibling is obsolete, a tombstone has an expiry, or a number is out
+            of range.
     """
     _check(siblings)
     encoded: list[bytes] = []
@@ -78,10 +82,10 @@ def encode_record(siblings: Sequence[Sibling]) -> bytes:
 
 
 def encode_one(entry: bytes, context: bytes, timestamp: int, expiry_ms: int | None, value: bytes | None) -> bytes:
-    """Encode the record of one sibling from its dot's 20 bytes and its context's bytes, both canonical.
+    """Encode a single-sibling record from the canonical encodings of its dot (20 bytes) and its context.
 
     Raises:
-        ValueError: a tombstone has an expiry, or a number is over its limit.
+        ValueError: A tombstone has an expiry, or a number is out of range.
     """
     try:
         if expiry_ms is None:
@@ -97,10 +101,10 @@ def encode_one(entry: bytes, context: bytes, timestamp: int, expiry_ms: int | No
 
 
 def assemble(siblings: Sequence[bytes]) -> bytes:
-    """Join encoded siblings, which ascend by dot, into a record.
+    """Join encoded siblings, in ascending order of dot, into a record.
 
     Raises:
-        ValueError: there are more than ``MAX_SIBLINGS``.
+        ValueError: There are more than ``MAX_SIBLINGS`` siblings.
     """
     if len(siblings) > MAX_SIBLINGS:
         raise ValueError(f"a record of {len(siblings)} siblings is over the limit of {MAX_SIBLINGS}")
@@ -108,12 +112,12 @@ def assemble(siblings: Sequence[bytes]) -> bytes:
 
 
 def latest(record: bytes, found: Sequence[Span]) -> Span:
-    """Return the sibling with the latest timestamp, then dot, of those in ``found``."""
+    """Return the sibling in ``found`` with the latest timestamp. The higher dot wins a tie."""
     return max(found, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
 
 
 def without_values(record: bytes) -> bytes:
-    """Return the siblings of ``record`` as tombstones: what it has seen, in few bytes."""
+    """Return ``record`` with every sibling turned into a tombstone, as a compact form of its causal history."""
     return assemble(
         [
             encode_one(
@@ -129,7 +133,7 @@ def without_values(record: bytes) -> bytes:
 
 
 def removes_nothing(record: bytes) -> bool:
-    """Say whether a record holds only deletes that replaced nothing."""
+    """Return whether a record holds only tombstones with an empty context."""
     return all(sibling.value is None and sibling.context == EMPTY for sibling in decode_record(record))
 
 
@@ -137,7 +141,7 @@ def decode_record(record: bytes) -> list[Sibling]:
     """Decode ``record`` and check every rule of RECORD.md.
 
     Raises:
-        ValueError: the bytes are not the canonical encoding of a record.
+        ValueError: The bytes are not the canonical encoding of a record.
     """
     siblings: list[Sibling] = []
     for dot, flags, begin, context_begin, value_begin, end in spans(record):
@@ -151,10 +155,10 @@ def decode_record(record: bytes) -> list[Sibling]:
 
 
 def spans(record: bytes) -> list[Span]:
-    """Find the siblings of ``record``; all is checked but the contexts' insides.
+    """Locate the siblings of ``record``, and validate everything except the contents of their contexts.
 
     Raises:
-        ValueError: the record is cut short, has trailing bytes, or its siblings break a rule.
+        ValueError: The record is truncated or has trailing bytes, or its siblings violate a rule.
     """
     size = len(record)
     if size < HEAD_BYTES:

@@ -1,8 +1,11 @@
-"""Records that this node has removed: if one comes back from elsewhere, its dots must not be given again.
+"""Protection against reusing the dots of a purged record that later returns from another node.
 
-A node stores what it issues before it sends it. So a record that tells of dots of the present lease, where this node's
-own copy has none of them, was removed here, and what came back may lack the last ones: the lease ends. Ending it with
-every removal would be as safe, but each end adds an entry to the context of every key that is written afterwards.
+A node stores each version that it issues before sending it. If an incoming record has dots of the current lease and the
+local record has none, the record must have been purged here. The returning record may lack the latest dots, so the node
+ends the lease.
+
+Ending the lease on every purge would be equally safe. However, each new lease adds an entry to the context of every key
+that is written afterwards.
 """
 
 from __future__ import annotations
@@ -14,18 +17,18 @@ from kvbus_modes.ap.versions.version_vectors import own_entry_at
 
 
 def note_removed(lease: EpochLease, records: Iterable[bytes]) -> None:
-    """Take note that ``records`` are removed from this node's copy."""
+    """Note in ``lease`` that ``records`` are being purged from the local replica."""
     if not lease.removed and any(_continues(lease, record) for record in records):
         mark = _mark(lease.next_epoch)
         if _mark(lease.floor) == mark:
             lease.removed = mark
         else:
-            # It was handed on by an earlier start, whose epochs have another mark.
+            # The lease was inherited from an earlier start, whose epochs have a different marker.
             lease.end()
 
 
 def note_stored(lease: EpochLease, records: Sequence[bytes], present: Sequence[bytes | None]) -> None:
-    """End the lease if one of ``records``, which take the place of ``present``, has been removed here before."""
+    """End the lease if one of ``records``, which replace ``present``, was previously purged from this node."""
     mark = lease.removed
     if mark and any(
         mark in record and _continues(lease, record) and (own is None or not _continues(lease, own))
@@ -35,7 +38,7 @@ def note_stored(lease: EpochLease, records: Sequence[bytes], present: Sequence[b
 
 
 def _mark(epoch: int) -> bytes:
-    """Return what all epochs of one start have in common: the upper half of their bytes."""
+    """Return the high four bytes of an epoch, which serve as a marker for the epochs of one start."""
     return epoch.to_bytes(8, "little")[4:]
 
 

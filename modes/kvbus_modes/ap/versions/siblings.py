@@ -1,16 +1,22 @@
-"""The version algebra on record bytes: merge, supersede, coordinate, read.
+"""The version algebra on encoded records: merging, coordinating a write and reading.
 
-Rules:
-  - A sibling is obsolete iff some sibling's context contains its dot; ``merge`` is union by dot, minus the obsolete.
-  - A dot is given once, and its context never changes afterwards. So an epoch is continued only within the lease that
-    issued it: a record read in a later lease may lack dots that were given and lost.
-  - A write replaces what its context has seen; without a context, all that its coordinator holds. Whatever it has seen,
-    it also replaces the deleted and expired versions there, with all that these had replaced.
-  - A put answers with its version's context plus its own dot, never with more: what it did not replace stays.
+The following rules apply:
 
-Every operation runs these functions, so each has a fast path on raw bytes for records of one sibling. A fast path only
-ever gives what the general path gives; the unit tests hold one against the other. Request contexts may be anything;
-records are well-formed: whoever takes one from outside has passed it through ``record.spans`` or ``decode_record``.
+- A sibling is obsolete if and only if some sibling's context contains its dot. ``merge`` takes the union by dot and
+  removes the obsolete siblings.
+- A dot is issued once, and its context never changes. An epoch is therefore continued only within the lease that issued
+  it, because a record read in a later lease may lack dots that were issued and then lost.
+- A write replaces the versions that its context covers. A write without a context replaces all versions that its
+  coordinator holds. Every write also replaces the coordinator's deleted and expired versions, and all versions that
+  these had replaced.
+- A put returns its version's context plus its own dot, and never more. A later write with that context therefore keeps
+  the siblings that the put did not replace.
+
+Every operation runs these functions, so each has a fast path on raw bytes for single-sibling records. A fast path
+always returns the same result as the general path, and the unit tests compare the two.
+
+Contexts from requests are untrusted. Records must be well-formed, so callers pass external records through
+``record.spans`` or ``decode_record`` first.
 """
 
 from __future__ import annotations
@@ -51,16 +57,16 @@ from kvbus_modes.ap.versions.version_vectors import counter_at, newest_epoch, ow
 
 MAX_COUNTER = 0xFFFF_FFFF_FFFF_FFFF
 LOGICAL_BITS = 16
-"""A timestamp has a counter in so many low bits, and milliseconds of Unix time above them."""
+"""The number of low bits of a timestamp that hold a counter. The high bits hold Unix time in milliseconds."""
 
 _SIBLINGS_BYTES = 4 << 20
-"""Siblings that take more together may be too many for one reply, and who cannot read them cannot resolve them."""
+"""The limit on the total size of siblings. More may not fit in a reply, and a client must read them to resolve them."""
 
 _peek = Struct("<3x12sQ8xBI").unpack_from
-"""Of a record of one sibling: its dot's actor (bytes) and counter, its flags and the length of its context."""
+"""Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
 
 _peek_usual = Struct("<3s12sQ8xBI4x5s12sQ").unpack_from
-"""The same after the head, and of the context, as one vector entry, its head, actor and counter."""
+"""Like ``_peek``, but also unpacks the record's header and the header, actor and counter of a one-entry context."""
 
 _AFTER_EXPIRY = ONE_BYTES + EXPIRY_BYTES
 _ONE_ENTRY_CONTEXT_BYTES = len(VECTOR_OF_ONE) + ENTRY_BYTES
@@ -68,13 +74,13 @@ _USUAL_BYTES = ONE_BYTES + _ONE_ENTRY_CONTEXT_BYTES
 
 
 class EpochsUsedUp(KvbusError):
-    """The lease's durable block of epochs is used up; lease the next block and coordinate the put again."""
+    """The lease's block of epochs is exhausted. The caller must reserve the next block and retry the put."""
 
 
 class EpochLease:
-    """One uninterrupted possession of a partition by a server; it alone may continue the epochs it issued.
+    """A period in which a server holds its data without interruption. Only this lease may continue its epochs.
 
-    ``next_epoch`` … ``last_epoch`` is a block that the node has durably leased: no epoch of it was ever issued.
+    ``next_epoch`` … ``last_epoch`` is a block that the node has durably reserved. None of its epochs has been issued.
     """
 
     __slots__ = ("floor", "last_epoch", "next_epoch", "removed", "server")
@@ -85,14 +91,14 @@ class EpochLease:
         self.last_epoch = last_epoch
         # Epochs from floor up to next_epoch (exclusive) were issued in this lease.
         self.floor = next_epoch
-        # Not empty once records with epochs of this lease were removed; see ``removals``.
+        # Non-empty once records with epochs of this lease have been purged. See ``removals``.
         self.removed = b""
 
     def mint(self) -> int:
         """Issue the next epoch.
 
         Raises:
-            EpochsUsedUp: the block is used up; nothing was issued.
+            EpochsExhausted: The block is exhausted. No epoch was issued.
         """
         epoch = self.next_epoch
         if epoch > self.last_epoch:
@@ -101,18 +107,18 @@ class EpochLease:
         return epoch
 
     def end(self) -> None:
-        """End the lease and begin the next: every later put starts a new epoch.
+        """End the lease and begin the next one, so that the next put to any key starts a new epoch.
 
-        Due at an unclean start, a failed append, a quarantine or repair of the store, and at gaining or
-        dropping the partition.
+        This is required after an unclean start, a failed log append, or a quarantine or repair of the store, and when
+        the node gains or drops a partition.
         """
         self.floor, self.removed = self.next_epoch, b""
 
     def continues(self, record: bytes) -> bool:
-        """Say whether a put over ``record`` may continue an epoch of this lease.
+        """Return whether a put that replaces ``record`` may continue an epoch of this lease.
 
         Raises:
-            ValueError: a context inside the record is malformed.
+            ValueError: A context inside the record is malformed.
         """
         _, token = read(record, 0)
         dots = Context.from_bytes(token).dots()
@@ -125,15 +131,15 @@ def live_count(record: bytes, wall_ms: int) -> int:
 
 
 def has_dot(record: bytes, entry: bytes) -> bool:
-    """Say whether one of the siblings has the dot whose 20 bytes are ``entry``."""
+    """Return whether a sibling has the dot whose 20-byte encoding is ``entry``."""
     return any(record.startswith(entry, span.begin) for span in spans(record))
 
 
 def merge(a: bytes, b: bytes) -> bytes:
-    """Return the canonical union of two records: commutative, associative, idempotent.
+    """Return the canonical union of two records. The operation is commutative, associative and idempotent.
 
     Raises:
-        ValueError: a context inside a record is malformed.
+        ValueError: A context inside a record is malformed.
     """
     if a == b:
         return a
@@ -156,16 +162,22 @@ def coordinate(
     lease: EpochLease,
     cap: int,
 ) -> tuple[bytes, bytes]:
-    """Add one version to ``current`` (None: the key is absent); return the new record and the reply's context.
+    """Add one version to a record, and return the new record and the context for the reply.
 
-    ``value`` None is a delete, ``context`` the request's (None: all that ``current`` holds; empty: it saw nothing),
-    ``expiry_ms`` absolute, ``timestamp`` from the hybrid logical clock, ``cap`` the most live siblings that a put may
-    leave (at least 1).
+    Args:
+        current: The local record, or None if the key is absent.
+        context: The request's causal context. None replaces all versions in ``current``. The empty context means that
+            the client has seen no version.
+        value: The new value, or None for a delete.
+        expiry_ms: The absolute expiry time, or None if the value has no TTL.
+        timestamp: The hybrid logical clock value of the write.
+        lease: The lease from which the new dot is issued.
+        cap: The most live siblings that a put may leave, which is at least 1.
 
     Raises:
-        BadRequest: the context is malformed or forged, or a delete has an expiry.
-        TooManySiblings: the put would leave more siblings than there are, and more than ``cap`` or a reply's bytes.
-        EpochsUsedUp: the lease needs its next block.
+        BadRequest: The context is malformed or forged, or a delete has an expiry.
+        TooManySiblings: The put would add a sibling, and the siblings would exceed ``cap`` or the size of a reply.
+        EpochsExhausted: The lease needs a new block of epochs.
     """
     if value is None and expiry_ms is not None:
         raise BadRequest("a delete takes no time to live; send it without ttl_ms")
@@ -174,7 +186,7 @@ def coordinate(
             entry = ENTRY.pack(lease.server, lease.mint(), 1)
             return encode_one(entry, b"", timestamp, expiry_ms, value), VECTOR_OF_ONE + entry
     elif context != b"" and (all_seen := joined_vector(current)) and (context is None or context == all_seen):
-        # The request saw all there is, or replaces it: this server's entry moves on, or it gets its first one.
+        # The write replaces all versions, so this server's entry is incremented, or its first entry is added.
         own = lease.server.to_bytes(4, "little")
         at = own_entry_at(all_seen, own, lease.floor, lease.next_epoch)
         counter = counter_at(all_seen, at)
@@ -193,8 +205,9 @@ def coordinate(
 def read(record: bytes, wall_ms: int, newest: bool = False) -> tuple[list[bytes], bytes]:
     """Return the values that are neither deleted nor expired at ``wall_ms``, in dot order, and the record's context.
 
-    Equal values are one. With ``newest`` only the sibling with the latest timestamp counts, dead or not. The context
-    joins every sibling's context and dot, tombstones and expired ones included.
+    Equal values are returned once. With ``newest`` (last write wins), only the sibling with the latest timestamp
+    counts, even if it is deleted or expired. The context is the union of every sibling's context and dot, including
+    tombstones and expired siblings.
     """
     columns, contexts = read_column((record,), wall_ms, newest)
     return columns[0], contexts[0]
@@ -203,7 +216,7 @@ def read(record: bytes, wall_ms: int, newest: bool = False) -> tuple[list[bytes]
 def read_column(
     records: Sequence[bytes | None], wall_ms: int, newest: bool = False
 ) -> tuple[list[list[bytes]], list[bytes]]:
-    """Read a column: for each record its values and its context; an absent record gives [] and the empty context."""
+    """Return the values and the context of each record. An absent record has no values and the empty context."""
     values: list[list[bytes]] = []
     contexts: list[bytes] = []
     peek, peek_usual = _peek, _peek_usual
@@ -252,7 +265,7 @@ def read_column(
 
 
 def joined_vector(record: bytes) -> bytes | None:
-    """Return the join of a record of one sibling whose dot follows its own plain vector; else None."""
+    """Return a single-sibling record's context plus its dot if they form a plain version vector, or else None."""
     if not record.startswith(ONE_SIBLING):
         return None
     _, counter, flags, size = _peek(record)
@@ -289,7 +302,7 @@ def _coordinate_any(
     known = EMPTY if current is None else _joined(current)
     wall_ms = timestamp >> LOGICAL_BITS
     if context is None:
-        # Not judged: what this node stores is not the client's to answer for, even if a forged context came into it.
+        # The stored context is not validated. Even if it includes a forged one, this client is not at fault.
         seen, context = known, known.to_bytes()
     else:
         seen = _request_context(context, lease)
@@ -329,10 +342,10 @@ def _request_context(context: bytes, lease: EpochLease) -> Context:
 
 
 def _next_dot(known: Context, seen: Context, lease: EpochLease) -> Dot:
-    """Continue the newest epoch that this lease issued for the record, else start a new one.
+    """Return the next dot of the newest epoch that this lease issued for the record, or start a new epoch.
 
-    A forged context, in the request or taken by another coordinator, may claim dots that were never given: none of
-    those is given now, because the new version would be obsolete from the start.
+    A forged context, in this request or accepted by another coordinator, may contain dots that were never issued. These
+    dots are skipped, because the new version would be obsolete immediately.
     """
     epoch, counter = max(
         (
@@ -357,7 +370,7 @@ def _merge_any(a: bytes, b: bytes) -> bytes:
     for record in (a, b):
         for span in spans(record):
             sibling = record[span.begin : span.end]
-            # One dot with two contents is a broken promise somewhere; all replicas still settle on the same one.
+            # Two different siblings with one dot violate an invariant, but all replicas still converge on the same one.
             siblings[span.dot] = max(sibling, siblings.get(span.dot, b""))
             contexts[record[span.context_begin : span.value_begin]] = None
     seen = join_all(map(Context.from_bytes, contexts))

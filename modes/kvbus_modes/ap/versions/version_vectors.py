@@ -1,8 +1,8 @@
-"""Contexts as bytes, for the usual case that they are a plain version vector without single dots.
+"""Fast paths on encoded contexts that are plain version vectors without single dots, which is the common case.
 
-A coordinator that overwrites what it has just been shown, and a replica that takes the result, only ever replace one
-entry by its successor. These functions do that in place; they answer None wherever it is not so simple, and the
-caller decodes. Source: RECORD.md, "Context".
+When a coordinator overwrites the versions that a client has just read, only one entry is incremented. The same holds
+when a replica stores the result. These functions work directly on the bytes. They return None or -1 in all other cases,
+and the caller then decodes the context. Source: RECORD.md, "Context".
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ _actor = Struct("<IQ").unpack_from
 
 
 def is_vector(context: bytes) -> bool:
-    """Say whether a canonical, non-empty context has no single dots."""
+    """Return whether a canonical, non-empty context has no single dots."""
     size: int = _HEAD_BYTES + ENTRY_BYTES * _count(context)[0]
     return len(context) == size
 
 
 def entry_at(context: bytes, actor: bytes) -> int:
-    """Return where the actor's entry begins in a vector's bytes, or -1."""
+    """Return the offset of the actor's entry in an encoded vector, or -1 if there is none."""
     at = context.find(actor, _HEAD_BYTES)
     while at >= 0 and (at - _HEAD_BYTES) % ENTRY_BYTES:
         at = context.find(actor, at + 1)
@@ -33,12 +33,12 @@ def entry_at(context: bytes, actor: bytes) -> int:
 
 
 def counter_at(context: bytes, at: int) -> int:
-    """Return the counter of the entry that begins at ``at``; 0 for no entry (-1)."""
+    """Return the counter of the entry at offset ``at``, or 0 if ``at`` is -1."""
     return 0 if at < 0 else int(_counter(context, at + ACTOR_BYTES)[0])
 
 
 def with_next(context: bytes, dot: bytes) -> bytes | None:
-    """Return the vector ``context`` with ``dot`` added, which is its actor's next or first one; else None."""
+    """Return the vector ``context`` with ``dot`` added, or None unless the dot is its actor's next or first one."""
     if not context or not is_vector(context):
         return None
     at = entry_at(context, dot[:ACTOR_BYTES])
@@ -55,7 +55,7 @@ def with_next(context: bytes, dot: bytes) -> bytes | None:
 
 
 def newest_epoch(context: bytes, server: bytes) -> int:
-    """Return the last epoch of ``server``, a short id's four bytes, that a vector names; -1 where it names none."""
+    """Return the highest epoch of ``server`` (a four-byte short id) in a vector, or -1 if there is none."""
     newest: int = -1
     for at in range(_HEAD_BYTES, len(context), ENTRY_BYTES):
         if context.startswith(server, at):
@@ -64,9 +64,9 @@ def newest_epoch(context: bytes, server: bytes) -> int:
 
 
 def own_entry_at(context: bytes, server: bytes, floor: int, next_epoch: int) -> int:
-    """Return where the newest entry of ``server`` begins, if every later epoch it names is one of this lease; else -1.
+    """Return the offset of the newest entry of ``server`` if its epoch belongs to this lease, or else -1.
 
-    ``server`` is the short id's four bytes. Entries ascend by server and epoch, so the last one is the newest.
+    ``server`` is the four-byte short id. Entries ascend by server and epoch, so the server's last entry is its newest.
     """
     found = -1
     for at in range(_HEAD_BYTES, len(context), ENTRY_BYTES):
