@@ -1,4 +1,4 @@
-"""Nodes of one cluster in several data centres: how many lie in each, and who only votes."""
+"""The layout of a cluster that spans several data centres: the nodes in each one, and the witnesses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 @dataclass(frozen=True, slots=True)
 class Sites:
-    """``dcs`` names each node's data centre; ``witnesses`` are nodes without data; ``replicas`` is by data centre."""
+    """The assignment of nodes to data centres.
+
+    Attributes:
+        dcs: The data centre of each node.
+        witnesses: The nodes that vote but store no data.
+        replicas: The replication factor in each data centre.
+    """
 
     dcs: Mapping[str, str]
     witnesses: frozenset[str]
@@ -26,10 +32,12 @@ class Sites:
 
     @classmethod
     def of(cls, counts: Mapping[str, object]) -> Self:
-        """Lay out the nodes n1, n2 …: ``{"east": 3, "west": 3, "north": "witness"}``. Up to three hold a copy in each.
+        """Assign the nodes n1, n2 and so on from counts such as ``{"east": 3, "west": 3, "north": "witness"}``.
+
+        Each data centre holds up to three replicas.
 
         Raises:
-            ConfigError: a name or a number is wrong, or there are only witnesses.
+            ConfigError: A name or a count is invalid, or all nodes are witnesses.
         """
         dcs: dict[str, str] = {}
         witnesses: list[str] = []
@@ -48,10 +56,10 @@ class Sites:
 
     @classmethod
     def read(cls, text: str) -> Self:
-        """Read what people write: ``east=3,west=3,north=witness``.
+        """Parse a layout such as ``east=3,west=3,north=witness``.
 
         Raises:
-            ConfigError: it is something else.
+            ConfigError: The text is not a valid layout.
         """
         counts: dict[str, object] = {}
         for part in text.split(","):
@@ -63,20 +71,20 @@ class Sites:
 
 
 def far_ways(dcs: Mapping[str, str]) -> list[Way]:
-    """Return the ways from each node to those in other data centres; ``dcs`` names each node's."""
+    """Return all directed links between nodes in different data centres. ``dcs`` maps nodes to data centres."""
     return [(near, far) for near, here in dcs.items() for far, there in dcs.items() if here != there]
 
 
 def spelt_out(sides: str, dcs: Mapping[str, str]) -> str:
-    """Return the sides of a cut with each data centre's nodes in place of its name: ``"east | west"``."""
+    """Replace the data centre names in a network partition, such as ``"east | west"``, with their nodes."""
     nodes = {dc: ",".join(name for name, place in dcs.items() if place == dc) for dc in dcs.values()}
     return "".join(nodes.get(part.strip(), part) for part in re.split(r"(->|[|,])", sides))
 
 
 def emptiest(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
-    """Return where the next node is to lie: in the data centre with the fewest nodes for its ``copies`` of each key.
+    """Return the data centre for the next node, which is the one with the fewest nodes per replica.
 
-    ``dcs`` tells where the nodes with data are.
+    ``dcs`` lists the data centre of each node that stores data. ``copies`` is the replication factor per data centre.
     """
     nodes = Counter(dcs)
     return min(copies, key=lambda dc: nodes[dc] / copies[dc])

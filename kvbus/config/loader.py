@@ -1,6 +1,6 @@
-"""One node's configuration, checked as a whole: what :func:`kvbus.runtime.server.run_node` is given.
+"""Loads and validates a node's configuration for :func:`kvbus.runtime.server.run_node`.
 
-``load_config`` reads the file and the environment that it is handed, once, at the start; nothing below it does.
+``load_config`` reads the file and the given environment once, at start-up. Lower layers read neither.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from kvbus.ports.mode import Limits
 
 __all__ = ["Listen", "NodeConfig", "copies", "load_config"]
 
-# These need not be loaded to know that they are there.
+# The built-in modes, whose plug-ins need not be loaded to verify that they exist.
 _OWN_MODES = ("ap", "cp")
-# R and W where a keyspace names none.
+# The default R and W of a keyspace.
 _TARGET = 2
 _ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
 
 
 def load_config(path: Path, environ: Mapping[str, str]) -> NodeConfig:
-    """Read and check the configuration file at ``path`` with ``environ`` laid over it.
+    """Read and validate the configuration file at ``path``, with overrides from ``environ``.
 
-    A relative ``data_dir`` starts at the file's folder. The directory itself is not looked at.
+    A relative ``data_dir`` is resolved against the file's directory. The data directory itself is not accessed.
 
     Raises:
-        ConfigError: something is wrong; the message names the key, where it stands, and the fix.
+        ConfigError: The configuration is invalid. The message names the key, its source and the fix.
     """
     settings, origin = read_settings(path, environ)
     return _Checker(settings, origin).config()
 
 
 class _Checker:
-    """Checks what pydantic cannot: how the keys of one file go together."""
+    """Validates the constraints between keys, which pydantic does not check."""
 
     def __init__(self, settings: Settings, origin: Origin) -> None:
         self._settings = settings
@@ -151,7 +151,7 @@ class _Checker:
         return tuple(Member(**entry.model_dump()) for entry in entries)
 
     def _reached(self, address: str, key: str) -> str:
-        """Return the address at which others reach a node that they learn of by itself."""
+        """Return the address that this node advertises when ``initial_members`` is not set."""
         host = self._settings.node.host
         if host is not None:
             return f"tcp://{f'[{host}]' if ':' in host else host}:{address.rpartition(':')[2]}"
@@ -169,7 +169,7 @@ class _Checker:
         if isinstance(cluster.replicas, dict):
             places = sorted({member.dc for member in members})
             if cluster.join is not None:
-                # Where the others lie the cluster knows, and whether this is a witness that comes back.
+                # Only the cluster knows the other members' data centres, and whether this node is a returning witness.
                 return cluster.replicas
             for dc in cluster.replicas:
                 if dc not in places:
@@ -183,7 +183,7 @@ class _Checker:
         return cluster.replicas
 
     def _leader_dc(self, members: tuple[Member, ...]) -> str:
-        """Return where leaders are to be; a node that joins does not know the others' data centres yet."""
+        """Return the preferred data centre for leaders. A joining node cannot validate it against the members yet."""
         wanted, places = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
         if wanted is not None and wanted not in places and self._settings.cluster.join is None:
             problem = f"no member lies in {wanted!r}, only in {', '.join(places)}; correct one or the other"
@@ -191,7 +191,7 @@ class _Checker:
         return wanted or ""
 
     def _raft_groups(self) -> int | None:
-        """Return the number of Raft groups; None for one a partition, which is the most, however that is written."""
+        """Return the number of Raft groups, or None for the maximum of one group per partition."""
         groups = self._settings.cluster.raft_groups
         if groups is None:
             return None
@@ -250,7 +250,7 @@ class _Checker:
                 raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
 
     def _address(self, location: Location, address: str) -> tuple[str, int]:
-        """Return host and port; the HTTP address alone has no ``tcp://`` in front."""
+        """Return the host and port. Every address except the HTTP address must start with ``tcp://``."""
         scheme = "" if location[-1] == "http" else "tcp://"
         match = _ADDRESS.fullmatch(address)
         port = int(match["port"]) if match else 0

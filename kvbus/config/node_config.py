@@ -1,4 +1,4 @@
-"""What one node must know at its start, as a value: what :mod:`kvbus.config.loader` makes of a file."""
+"""A node's validated, immutable configuration, which :mod:`kvbus.config.loader` builds from a file."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
 
 NOT_IN_CP = ("r", "w", "availability", "conflicts")
-"""Settings of a keyspace that are of no use in mode cp."""
+"""The keyspace settings that do not apply to mode cp."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Listen:
-    """The addresses that this node binds: three ZeroMQ end points ``tcp://host:port`` and ``host:port`` for HTTP."""
+    """The addresses that this node binds: three ZeroMQ endpoints (``tcp://host:port``) and ``host:port`` for HTTP."""
 
     client: str
     peer: str
@@ -31,11 +31,13 @@ class Listen:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeConfig:
-    """Everything that one node must know at its start.
+    """All settings that a node needs to start.
 
-    ``members`` holds all initial members, this one included; ``replicas`` is N, or N in each data centre.
-    ``raft_groups`` is None where each partition has a Raft group of its own.
-    ``data_dir`` is a path that is only looked at when the node starts.
+    Attributes:
+        data_dir: The path of the data directory, which is not accessed until the node starts.
+        replicas: The replication factor N, either in total or per data centre.
+        members: All initial members, including this node.
+        raft_groups: The number of Raft groups, or None if each partition has its own group.
     """
 
     name: str
@@ -48,7 +50,7 @@ class NodeConfig:
     keyspaces: Mapping[str, Keyspace]
     raft_groups: int | None = None
     leader_dc: str = ""
-    """The data centre whose nodes lead CP keyspaces while they can; empty: all alike."""
+    """The preferred data centre for the leaders of CP keyspaces, or empty for no preference."""
     engine: str = "lsm"
     storage: EngineSettings = field(default_factory=EngineSettings)
     repair_seconds: float = 10.0
@@ -58,24 +60,24 @@ class NodeConfig:
     limits: Limits = field(default_factory=Limits)
     insecure: bool = False
     keys: str = ""
-    """The folder with the cluster's keys; empty where everybody may connect."""
+    """The directory of the cluster's credentials, or empty if the cluster is not secured."""
     faults_enabled: bool = False
     join: tuple[str, ...] = ()
-    """Client addresses of members that a new node asks to be taken in by."""
+    """The client addresses of the members that a new node contacts to join the cluster."""
     rejoin: bool = False
     """Whether a node that the cluster has removed empties its data directory at startup and joins as a new member."""
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
     configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
-    """The keyspaces of the file, where the cluster has decided on more since, or on other settings."""
+    """The keyspaces as the file defines them, before the cluster's later additions and changes were applied."""
     founders: tuple[Member, ...] = ()
-    """The cluster's first members, where these are not ``members``."""
+    """The cluster's initial members, if they differ from ``members``."""
 
     def under(self, document: Document) -> NodeConfig:
-        """Return this configuration with what the cluster has decided since it was written.
+        """Return this configuration with the cluster's topology document applied.
 
         Raises:
-            ConfigError: the node is no member any more.
+            ConfigError: The node is no longer a member.
         """
         if document.named(self.name) is None:
             raise ConfigError(
@@ -94,9 +96,9 @@ class NodeConfig:
         )
 
     def agreement(self) -> str:
-        """Return the digest (SHA-256, hex) of what all members must agree on.
+        """Return the digest (SHA-256, hex) of the settings that all members must share.
 
-        These are the first members, partitions, replicas, Raft groups, and the keyspaces' names and modes.
+        These are the initial members, partitions, replicas, Raft groups, and the keyspaces' names and modes.
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
         agreed = {
@@ -162,7 +164,7 @@ class NodeConfig:
 
 
 def copies(replicas: int | Mapping[str, int], members: Sequence[Member]) -> int:
-    """Return how many copies of each key there are: a member holds at most one."""
+    """Return the effective replication factor. A member holds at most one replica of each key."""
     holders = [member for member in members if not member.witness]
     if isinstance(replicas, int):
         return min(replicas, len(holders))

@@ -1,9 +1,10 @@
-"""The configuration's file format: its sections and keys, and how a wrong one is named.
+"""The schema of the configuration file, and the error messages for invalid keys.
 
-A key comes from the TOML file or from ``KVBUS_SECTION__KEY``, which wins; the value there is written as in the file,
-text without quotes. What is wrong is named after the place that it came from. pydantic-settings is not used: it
-ignores an unknown section in the environment, cannot tell which source a wrong value came from, and would add 0.3 s
-to every start. Source: docs/CONFIGURATION.md.
+A key comes from the TOML file or from the environment variable ``KVBUS_SECTION__KEY``, which takes precedence. A
+variable's value uses TOML syntax, except that text needs no quotes. An error names the source of the invalid value.
+
+pydantic-settings is not used, because it ignores unknown sections in the environment, cannot report the source of an
+invalid value, and would add 0.3 s to every start. Source: docs/CONFIGURATION.md.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50)]
 
 
 class Section(BaseModel):
-    """A table of the file: no key but its own, no silent conversions, never changed."""
+    """An immutable TOML table that rejects unknown keys and does not convert types implicitly."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
 class NodeSection(Section):
-    """``[node]``: who this node is and where its data lie."""
+    """``[node]``: this node's identity and data directory."""
 
     name: Name
     data_dir: str = Field(min_length=1)
@@ -55,7 +56,7 @@ class NodeSection(Section):
     rack: Name | None = None
     weight: Weight | None = None
     host: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_.:-]+$")
-    """Under which others reach a node that joins and listens on all addresses of its machine."""
+    """The host that a joining node advertises when it listens on all addresses of its machine."""
     client_domain: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9_.-]*$")
 
 
@@ -82,7 +83,7 @@ class MemberEntry(Section):
 
 
 class ClusterSection(Section):
-    """``[cluster]``: what all members must agree on."""
+    """``[cluster]``: the cluster-wide settings, and how this node finds the other members."""
 
     name: Name = "kvbus"
     partitions: int = Field(default=64, ge=1, le=65_536)
@@ -95,7 +96,7 @@ class ClusterSection(Section):
 
 
 class KeyspaceSection(Section):
-    """``[keyspaces.NAME]``: one keyspace's mode, quorum sizes (2 and 2 by default), and what becomes of conflicts."""
+    """``[keyspaces.NAME]``: a keyspace's mode, quorum sizes (2 and 2 by default) and conflict resolution."""
 
     mode: Name = "ap"
     r: Quorum | None = None
@@ -105,14 +106,14 @@ class KeyspaceSection(Section):
 
 
 class DurabilitySection(Section):
-    """``[durability]``: when an acknowledged write is on the disk."""
+    """``[durability]``: when an acknowledged write is fsynced."""
 
     sync: Literal["batch", "interval", "none"] = "batch"
     interval_ms: int = Field(default=1000, ge=1)
 
 
 class StorageSection(Section):
-    """``[storage]``: which engine keeps the data, in how much memory, and when it tidies up; see EngineSettings."""
+    """``[storage]``: the storage engine, its memory budget, flushes and compaction. See EngineSettings."""
 
     engine: Name = "lsm"
     memory_budget: Size = ByteSize(256 << 20)
@@ -128,7 +129,7 @@ def _none_or_enough(bytes_s: ByteSize) -> ByteSize:
 
 
 class RepairSection(Section):
-    """``[repair]``: how often nodes compare their copies, and how long they keep what was deleted or has expired."""
+    """``[repair]``: the anti-entropy interval and rate limit, and the retention of deleted and expired keys."""
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
@@ -136,13 +137,13 @@ class RepairSection(Section):
 
 
 class GossipSection(Section):
-    """``[gossip]``: how often a node tells others which members it has heard of; the same on every member."""
+    """``[gossip]``: the gossip interval, which must be the same on every member."""
 
     every_s: float = Field(default=1, ge=0.1, le=60, allow_inf_nan=False)
 
 
 class LimitsSection(Section):
-    """``[limits]``: bounds that may be set; see :class:`kvbus.ports.mode.Limits` for all of them."""
+    """``[limits]``: the configurable limits. :class:`kvbus.ports.mode.Limits` lists all limits."""
 
     value_bytes: int = Field(default=10_240, ge=1, le=1 << 20)
     pending_ops: int = Field(default=65_536, ge=1)
@@ -150,14 +151,17 @@ class LimitsSection(Section):
 
 
 class SecuritySection(Section):
-    """``[security]``: the folder of the cluster's ``keys``; without them ``insecure`` allows plain text elsewhere."""
+    """``[security]``: the directory of the cluster's credentials (``keys``).
+
+    Without credentials, ``insecure`` allows unencrypted connections on addresses other than loopback.
+    """
 
     insecure: bool = False
     keys: str = ""
 
 
 class FaultsSection(Section):
-    """``[faults]``: whether commands may break this node on purpose."""
+    """``[faults]``: whether this node accepts fault-injection commands."""
 
     enabled: bool = False
 
@@ -183,7 +187,7 @@ Location = tuple[str | int, ...]
 
 
 class Origin(NamedTuple):
-    """Where settings came from, for messages: the file and, by key path, the variables that replaced or added keys."""
+    """The sources of the settings, for error messages: the file, and the environment variables by key path."""
 
     path: Path
     variables: Mapping[Location, str]
@@ -197,19 +201,19 @@ class Origin(NamedTuple):
         return self.absent(location, problem)
 
     def absent(self, location: Location, problem: str) -> ConfigError:
-        """Return the error about a key that the file lacks."""
+        """Return an error that names the file and the key at ``location``, for example for a missing key."""
         return ConfigError(f"{self.path}: {_shown(location)}: {problem}")
 
 
 def read_settings(path: Path, environ: Mapping[str, str]) -> tuple[Settings, Origin]:
-    """Read the file at ``path``, lay ``KVBUS_SECTION__KEY`` over it and check every key by itself.
+    """Read the file at ``path``, apply the ``KVBUS_SECTION__KEY`` overrides and validate each key individually.
 
     Raises:
-        ConfigError: the file cannot be read, or a key is unknown, missing or wrong; the message names it.
+        ConfigError: The file cannot be read, or a key is unknown, missing or invalid. The message names the key.
     """
     tables = read_toml(path)
     if tables.get("keyspaces", {}) == {}:
-        # What the environment names comes beside the keyspace that is there without a word.
+        # Keyspaces from the environment are added to the implicit default keyspace and do not replace it.
         tables["keyspaces"] = {DEFAULT_KEYSPACE: {}}
     origin = Origin(path, _overlay(tables, environ))
     try:
@@ -222,7 +226,7 @@ def read_toml(path: Path) -> dict[str, object]:
     """Parse a TOML file.
 
     Raises:
-        ConfigError: there is no such file, it cannot be read, or it is no TOML; the message says where.
+        ConfigError: The file is missing, unreadable or not valid TOML. The message gives the location.
     """
     try:
         return tomllib.loads(decoded(path.read_bytes()))
@@ -257,7 +261,7 @@ def _overlay(tables: dict[str, object], environ: Mapping[str, str]) -> dict[Loca
 
 
 def _as_written(part: str, table: Mapping[str, object]) -> str:
-    """Return the key of ``table`` that is ``part`` but for its case, as names in the environment have none."""
+    """Return the key of ``table`` that matches ``part`` ignoring case, because variable names do not preserve case."""
     return next((key for key in table if key.lower() == part), part)
 
 
@@ -269,7 +273,7 @@ def _inner(table: dict[str, object], part: str, variable: str) -> dict[str, obje
 
 
 def _value(path: list[str], text: str) -> object:
-    """Read a variable's value as TOML unless its key holds text or it is no TOML value."""
+    """Parse a variable's value as TOML. Return the text unchanged if the key holds text or if parsing fails."""
     annotation = _annotation(path)
     if annotation is str:
         return text
@@ -302,7 +306,7 @@ def _is_text(kind: object) -> bool:
 
 def _first_problem(error: ValidationError, origin: Origin) -> ConfigError:
     problems = error.errors(include_url=False)
-    # A misspelt key often misses its right name too; the misspelling says more.
+    # A misspelt key often also causes a missing-key error. The misspelling is the more useful one to report.
     first = next((each for each in problems if each["type"] == "extra_forbidden"), problems[0])
     location = first["loc"]
     if location[:2] == ("cluster", "replicas"):
@@ -352,7 +356,7 @@ def _section_at(location: Location) -> type[BaseModel]:
 
 
 def _shown(location: Location) -> str:
-    """Write a key path as the file does: ``[cluster] partitions``, ``[keyspaces.default] w``."""
+    """Format a key path as it appears in the file: ``[cluster] partitions``, ``[keyspaces.default] w``."""
     parts = [str(part) for part in location]
     if parts[0] == "keyspaces":
         return f"[{'.'.join(parts[:2])}] {' '.join(parts[2:])}".rstrip()

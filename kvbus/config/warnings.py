@@ -1,4 +1,4 @@
-"""What a configuration that is right may still not mean: told by ``kvbus check-config`` and when a node starts."""
+"""Warnings about settings that are valid but probably mistakes, shown by ``kvbus check-config`` and at start-up."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _PURPOSES = ("client", "peer", "gossip")
 
 
 def config_warnings(config: NodeConfig) -> list[str]:
-    """Return one line for each setting that is hardly meant as it is."""
+    """Return one warning for each setting that is probably a mistake."""
     return [
         *_unusable_addresses(config),
         *address_warnings(config),
@@ -24,7 +24,7 @@ def config_warnings(config: NodeConfig) -> list[str]:
 
 
 def address_warnings(config: NodeConfig) -> list[str]:
-    """Return where this node listens elsewhere than its own entry in ``initial_members`` sends the others."""
+    """Warn if this node's listen addresses differ from its advertised addresses in ``initial_members``."""
     me = next(member for member in config.members if member.name == config.name)
     pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PURPOSES]
     return [
@@ -36,7 +36,7 @@ def address_warnings(config: NodeConfig) -> list[str]:
 
 
 def _unusable_addresses(config: NodeConfig) -> list[str]:
-    """Return the addresses in ``initial_members`` that lead nowhere; one node alone has nobody to lead there."""
+    """Warn about wildcard addresses in ``initial_members``. They are harmless in a single-node cluster."""
     addresses = [(member.name, key, str(getattr(member, key))) for member in config.members for key in _PURPOSES]
     return [
         f"initial_members sends others to {address!r} for {name}'s {key} port, where one can only listen; "
@@ -47,7 +47,7 @@ def _unusable_addresses(config: NodeConfig) -> list[str]:
 
 
 def _differ(listens: str, told: str) -> bool:
-    """Say whether what arrives at ``told`` cannot arrive at ``listens`` by itself, as far as no name is in them."""
+    """Return whether traffic to ``told`` needs forwarding to reach ``listens``. Host names are not resolved."""
     (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, told))
     if port != told_port:
         return True
@@ -65,7 +65,7 @@ def _is_numeric(host: str) -> bool:
 def _replicas(config: NodeConfig) -> list[str]:
     asked = config.replicas if isinstance(config.replicas, int) else sum(config.replicas.values())
     there, members = copies(config.replicas, config.members), len(config.members)
-    # One node alone, as most begin, is not to be told of a setting that nobody has made.
+    # Most users start with a single node, which should not warn about the default replication factor.
     if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):
         return []
     return [
@@ -75,7 +75,7 @@ def _replicas(config: NodeConfig) -> list[str]:
 
 
 def _empty_sites(config: NodeConfig) -> list[str]:
-    """Return the data centres with members that are to hold nothing."""
+    """Warn about data centres that have members but no replicas."""
     if isinstance(config.replicas, int):
         return []
     empty = sorted({member.dc for member in config.members if not member.witness} - config.replicas.keys())
@@ -86,7 +86,7 @@ def _empty_sites(config: NodeConfig) -> list[str]:
 
 
 def _lost_sites(config: NodeConfig) -> list[str]:
-    """Return what CP keyspaces lose with a data centre without which there is no majority."""
+    """Warn about data centres whose loss would leave CP keyspaces without a majority."""
     named = sorted(name for name, keyspace in config.keyspaces.items() if keyspace.mode == "cp")
     if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:
         return []

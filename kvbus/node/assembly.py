@@ -1,4 +1,4 @@
-"""A node out of its configuration, its identity and its engine: the same one in a process and in a simulated world."""
+"""Builds a node from its configuration, identity and engine. The runtime and the simulator use the same node."""
 
 from __future__ import annotations
 
@@ -46,10 +46,10 @@ _COMPACT_SECONDS = 1.0
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Assembly:
-    """A node and what stands between it and its sockets.
+    """A node, together with the components that connect it to its sockets.
 
-    ``jobs`` is its engine's maintenance. ``step_jobs`` are the node's and its modes' own, which come to the node in a
-    tick: by name, the seconds between two runs.
+    ``jobs`` holds the engine's maintenance jobs. ``step_jobs`` holds the periodic jobs of the node and its modes, which
+    are delivered in a tick. It maps each job's name to its interval in seconds.
     """
 
     node: Node
@@ -59,14 +59,14 @@ class Assembly:
     step_jobs: Mapping[str, float]
 
     def hand_over(self, identity: NodeIdentity) -> NodeIdentity:
-        """Return ``identity`` with the epoch lease that a clean stop hands on to the next start."""
+        """Return ``identity`` with the epoch lease that a clean shutdown saves for the next start."""
         floors = [mode.hand_over() for mode in self.node.modes.values()]
         floor = next((floor for floor in floors if floor is not None), None)
         return replace(identity, hold_floor=floor, hold_lsn=self.node.engine.applied_lsn)
 
 
 def layout(config: NodeConfig) -> str:
-    """Name what places the keys and gives out the short ids; see :class:`kvbus.node.identity.NodeIdentity`."""
+    """Describe the settings that fix key placement and short ids. See :class:`kvbus.node.identity.NodeIdentity`."""
     members = sorted(config.founders or config.members, key=lambda member: member.name)
     places = " ".join(
         f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
@@ -88,7 +88,7 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
 
 
 def _hold_floor(identity: NodeIdentity, engine: Engine) -> int | None:
-    """Return the lease that a clean stop handed on, if the engine still has all that it had then."""
+    """Return the lease saved by a clean shutdown, unless the engine has lost data since then."""
     if identity.hold_floor is None or engine.recovered_lsn == identity.hold_lsn:
         return identity.hold_floor
     logger.error(
@@ -108,11 +108,11 @@ def _context(
     engine: Engine,
     metrics: Metrics,
 ) -> ModeContext:
-    """Return what the modes share, with the node's links."""
+    """Create the context that all modes share, including the node's links."""
     me = topology.index[config.name]
     links = Links(me, len(topology.members), dc=topology.members[me].dc)
     if not identity.joined and len(topology.members) > 1:
-        # Its directory may have been emptied, and the others know.
+        # The directory may have been emptied, which only the other members can detect.
         links.fenced("its data directory is new")
     return ModeContext(
         me=me,
@@ -192,7 +192,7 @@ def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float
 
 
 def _forget(kept: Kept) -> bool:
-    """Stand for a disk that cannot be written: such a node votes for no change of the members."""
+    """Act as an unwritable disk. A node that cannot save its votes never votes for a membership change."""
     return False
 
 
@@ -207,14 +207,14 @@ def assemble(
     save: Callable[[Kept], bool] = _forget,
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
 ) -> Assembly:
-    """Build the node that ``identity`` belongs to; its modes recover their state from ``engine``.
+    """Build the node that ``identity`` belongs to. Its modes recover their state from ``engine``.
 
-    ``kept`` is what it remembers of the topology; ``save`` writes that down, or returns False.
+    ``kept`` is the node's stored topology state. ``save`` persists that state and returns False if it fails.
 
     Raises:
-        ConfigError: a keyspace's mode is unknown.
+        ConfigError: A keyspace's mode is unknown.
     """
-    # More may come while the node runs.
+    # Keyspaces can be added while the node is running.
     keyspaces = dict(config.keyspaces)
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links

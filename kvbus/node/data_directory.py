@@ -1,4 +1,4 @@
-"""What a data directory says about its node: who it is (``node.json``) and who the members are (``topology.json``)."""
+"""The metadata in a data directory: the node's identity (``node.json``) and the topology (``topology.json``)."""
 
 from __future__ import annotations
 
@@ -20,15 +20,19 @@ from kvbus.ports.disk import HeldDisk
 from kvbus.wire.handshake import Handshake
 
 Join = Callable[[Sequence[str], str], tuple[Document, str]]
-"""Has one of the members at these client addresses take this node in; returns the document that names it, and the name
-under which it votes: that which is given, if it has one."""
+"""Asks one of the members at the given client addresses to admit this node.
+
+Returns the topology document that includes the node, and the node's voter id. An existing voter id is kept.
+"""
 Log = Callable[[str, dict[str, object]], object]
 
 
 class DataDirectory:
-    """Both files of one start. ``config`` is the configuration under the newest topology document, ``kept`` has that.
+    """Manages ``node.json`` and ``topology.json`` for one run of a node.
 
-    What cannot be written, as on a full disk, is told to ``log``; the reads go on. ``mint`` makes ids.
+    ``config`` is the configuration with the newest topology document applied, and ``kept`` holds that document. Failed
+    writes, for example on a full disk, are reported to ``log``, and the node continues to serve reads. ``mint``
+    generates ids.
     """
 
     def __init__(
@@ -42,10 +46,10 @@ class DataDirectory:
         mint: Callable[[], str] = lambda: uuid4().hex,
         join: Join | None = None,
     ) -> None:
-        """Check both files and raise the incarnation, durably; see :meth:`IdentityFile.start` for what it raises.
+        """Check both files and durably increase the incarnation. :meth:`IdentityFile.start` lists the errors.
 
-        ``join`` asks the members of a running cluster to take this node in, if it has to join one, or has moved to
-        other addresses: the others would look for it at the old ones.
+        ``join`` contacts the members of a running cluster. It is called if this node has to join the cluster or if its
+        addresses have changed, because the other members would otherwise use the old addresses.
         """
         self._log = log
         self._identity_file = IdentityFile(disk, config.data_dir, mint)
@@ -59,7 +63,7 @@ class DataDirectory:
         self.topology = topology_of(self.config, document)
         self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
-            # ``kept`` has the document as it was decided, so that the node proposes the correction.
+            # ``kept`` retains the document as it was agreed, so that the node proposes the correction.
             log(
                 "keyspace_mode_restored",
                 {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
@@ -84,7 +88,7 @@ class DataDirectory:
         return warnings
 
     def save_topology(self, kept: Kept) -> bool:
-        """Write down a topology document, or a vote; False if that cannot be done."""
+        """Persist a topology document or a Paxos vote. Return False if the write fails."""
         try:
             self._reserve.write(lambda: self._write_topology(kept))
         except OSError as error:
@@ -99,7 +103,7 @@ class DataDirectory:
         self._topology_file.save(kept)
 
     def _note_document(self, document: Document) -> None:
-        """Keep earlier versions from opening the directory, and note new keyspaces' modes before there are data."""
+        """Prevent earlier versions from opening the directory, and record new keyspaces' modes before any data."""
         modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
         served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
         # A new keyspace may have the name of one that was removed from the configuration file.
@@ -111,7 +115,7 @@ class DataDirectory:
             self.identity = noted
 
     def remember_peers(self, handshake: Handshake) -> None:
-        """Write down whom the handshake has met; what a full disk does not take is written with the next save."""
+        """Persist the peers known to the handshake. If the disk is full, the next save writes them."""
         self.identity = self.identity.remembering(handshake)
         try:
             self._identity_file.save(replace(self.identity, hold_floor=None))
@@ -119,20 +123,20 @@ class DataDirectory:
             self._log("peers_not_remembered", {"reason": str(error)})
 
     def keep_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
-        """Note the keyspaces' modes beside their data; see :meth:`IdentityFile.keep_modes`."""
+        """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.keep_modes`."""
         self.identity = self._identity_file.keep_modes(self.identity, modes, has_keys)
 
     def hand_over(self, assembly: Assembly) -> None:
-        """Hand the epoch lease on to the next start: only a clean stop may."""
+        """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""
         try:
             self._identity_file.save(assembly.hand_over(self.identity))
         except OSError as error:
-            # On a full disk the next start takes the stop for an unclean one: it begins a new lease.
+            # On a full disk, the next start treats the shutdown as unclean and begins a new lease.
             self._log("hold_not_handed_on", {"reason": str(error)})
 
 
 def _to_ask(config: NodeConfig, document: Document | None) -> Sequence[str]:
-    """Return the members that have to hear of this node before it starts, by their client addresses."""
+    """Return the client addresses of the members to contact before this node starts."""
     if document is None:
         return config.join
     node = document.named(config.name)
@@ -147,7 +151,7 @@ def _to_ask(config: NodeConfig, document: Document | None) -> Sequence[str]:
 
 
 def topology_of(config: NodeConfig, document: Document | None) -> Topology:
-    """Return the topology that ``document`` describes; without one it follows from the configuration."""
+    """Return the topology that ``document`` describes. Without a document, derive it from the configuration."""
     founders = config.founders or config.members
     topology = Topology.first(
         members=founders, partitions=config.partitions, replicas=config.replicas, raft_groups=config.raft_groups,

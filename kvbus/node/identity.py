@@ -1,16 +1,17 @@
-"""``node.json``: which node a data directory belongs to, how often it was started, whom it has met.
+"""``node.json``, which stores the identity of a data directory's node, its incarnation and its known peers.
 
-``node.json`` is replaced in one durable step at every start, so that an incarnation is never used twice, and at a
-clean stop, which hands the epoch lease on to the next start.
+The file is replaced atomically and durably at every start, so that an incarnation is never used twice. It is also
+replaced at a clean shutdown, which saves the epoch lease for the next start.
 
-A directory's incarnation is the quarter minutes since 2025 until another member has accepted the node; from then on
-each start's is one more. So a directory that replaces a lost one begins above it, and gives no version number again
-that clients still hold, as long as the node was not started more often than four times a minute over the lost one's
-life, and its clock is not behind that one's start.
+Until another member has accepted the node, its incarnation is the number of 15-second intervals since 2025. After that,
+each start adds one. A directory that replaces a lost one therefore starts with a higher incarnation, and it does not
+reuse version numbers that clients may still hold. This requires that the lost directory was started at most four times
+a minute on average, and that the clock is not behind the time of that directory's start.
 
-A copy that was put in the directory's place knows nothing of what came after it. It is recognised by the disk's stamp,
-takes over no lease, and begins above every incarnation that there may have been: none is used that is 256 or more ahead
-of the clock, and a start that would be waits for the next quarter minute, as a copy's first one always does.
+A restored copy of a directory has no record of later starts. The disk's stamp identifies it as a copy. It does not
+inherit the lease, and it starts above every incarnation that may have been used. This is possible because no node uses
+an incarnation that is 256 or more ahead of the clock. A start that would do so waits for the next 15-second interval,
+and the first start of a copy always waits.
 """
 
 from __future__ import annotations
@@ -37,25 +38,28 @@ _YEAR_2025_MS = 1_735_689_600_000
 _QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
 _MOST_AHEAD = 256
 _INCARNATION_BITS = 26
-"""What is left of a version epoch's 64 bits above a start's own count."""
+"""The bits of a 64-bit version epoch that remain above the counter of one start."""
 
 
 def do_not_wait(seconds: float) -> None:
-    """Stand for a wait where time is not real, or where no copies are started."""
+    """A no-op wait, for simulated time and for callers that never start a copied directory."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeIdentity:
-    """What ``node.json`` holds. ``hold_floor`` is set only between a clean stop and the next start.
+    """The contents of ``node.json``.
 
-    The lease goes on only where the engine still ends at ``hold_lsn``: whose data are cut would give numbers again.
-
-    ``stamp`` is the disk's (see its port) where it was saved last. ``joined`` says that another member has taken
-    this directory's node in, ``filling`` that the directory replaces another one and lacks what that had. ``copy_of``
-    is the incarnation up to which a copy has the data of the directory that it replaces, until a peer has heard it.
-
-    ``layout`` names what places the keys and gives out the short ids; under another one this node's data would not be
-    found, and its old version numbers could be given again, as another server's.
+    Attributes:
+        layout: Describes the settings that determine key placement and short ids. Under a different layout, this node's
+            data would not be found, and another server could reuse its version numbers.
+        stamp: The disk's stamp (see :mod:`kvbus.ports.disk`) when the file was last saved.
+        hold_floor: The epoch lease. It is set only between a clean shutdown and the next start.
+        hold_lsn: The engine's LSN at that shutdown. The lease is valid only if the engine still ends there, because a
+            node with truncated data would reuse version numbers.
+        joined: Whether another member has accepted the node with this directory.
+        filling: Whether the directory replaces another one and has not been rebuilt yet.
+        copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
+            node.
     """
 
     cluster: str
@@ -73,14 +77,14 @@ class NodeIdentity:
     former_ids: tuple[str, ...] = ()
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
-    """The consistency modes of keyspaces, where these are not ``ap``."""
+    """The consistency mode of each keyspace whose mode is not ``ap``."""
     has_topology: bool = False
-    """Whether ``topology.json`` says who the members are: earlier versions, which do not know it, must not open it."""
+    """Whether ``topology.json`` defines the members. Versions that predate that file must not open the directory."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
     """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
 
     def remembering(self, handshake: Handshake) -> NodeIdentity:
-        """Return this identity with what ``handshake`` has learnt since."""
+        """Return this identity updated with the current state of ``handshake``."""
         return replace(
             self,
             known=dict(handshake.known),
@@ -92,7 +96,7 @@ class NodeIdentity:
 
 
 class IdentityFile:
-    """Reads and replaces ``node.json`` in one data directory; ``mint`` makes the id of a new one."""
+    """Reads and replaces ``node.json`` in one data directory. ``mint`` generates the id of a new directory."""
 
     def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
         self._disk = disk
@@ -113,21 +117,21 @@ class IdentityFile:
     def start(
         self, cluster: str, name: str, layout: str, wall_ms: int, wait: Callable[[float], object] = do_not_wait
     ) -> NodeIdentity:
-        """Mint the identity of an empty directory or check the present one; raise the incarnation, durably.
+        """Create the identity of an empty directory or check the existing one, and durably increase the incarnation.
 
-        ``wall_ms`` is the wall clock in ms since 1970; only an empty directory and a copy depend on it. ``wait`` waits
-        some seconds, at most a quarter minute, before the incarnation may be used. The result still carries the lease
-        that a clean stop handed on; on the disk it is used up.
+        ``wall_ms`` is the wall clock in ms since 1970. It determines the incarnation of a copy and of a directory that
+        has not joined yet. ``wait`` sleeps for up to 15 seconds if the incarnation may not be used yet. The result
+        includes the lease saved by a clean shutdown, but the lease is removed from the file.
 
         Raises:
-            ConfigError: the directory belongs to another node, cluster or layout; or it is empty or a copy, and the
-                clock wrong.
-            CorruptionError: ``node.json`` cannot be read.
+            ConfigError: The directory belongs to another node, cluster or layout. This is also raised if the directory
+                is empty or a copy and the clock is wrong.
+            CorruptionError: ``node.json`` cannot be parsed.
         """
         try:
             identity = self._parse(self._disk.read(_PATH))
         except FileNotFoundError:
-            # A first start that was killed may have left the file that becomes it.
+            # A process that was killed during the first start may have left the temporary file behind.
             if any(name != _PATH + ".tmp" for name in self._disk.list()):
                 raise ConfigError(
                     f"{self._path_shown} has files but no {_PATH}; put that back, "
@@ -152,7 +156,7 @@ class IdentityFile:
         started = replace(identity, incarnation=identity.incarnation + 1)
         elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
         if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
-            # The others may have refused it because it had begun too soon after the directory that it replaces.
+            # Peers may have rejected the node because it started too soon after the directory that it replaces.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
             least = self._quarter_minutes(wall_ms) + _MOST_AHEAD
@@ -164,11 +168,13 @@ class IdentityFile:
             )
         quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
         if started.incarnation - quarter_minutes == _MOST_AHEAD:
-            # Any further ahead the clock was set back, and to wait for it may take for ever.
+            # An incarnation even further ahead means that the clock was set back, and waiting could take arbitrarily
+            # long.
             seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
             logger.warning("waiting %.0f s, so that no version number is given twice", seconds)
             wait(seconds)
-        # On a full disk this fails, and must leave the stamp alone: a directory with another one is taken for a copy.
+        # On a full disk, this save fails before the stamp changes. A mismatched stamp would mark the directory as a
+        # copy.
         self.save(replace(started, hold_floor=None))
         started = replace(started, stamp=self._disk.restamp())
         self.save(replace(started, hold_floor=None))
@@ -177,10 +183,10 @@ class IdentityFile:
     def keep_modes(
         self, identity: NodeIdentity, modes: Mapping[str, str], has_keys: Callable[[str], bool]
     ) -> NodeIdentity:
-        """Note the keyspaces' ``modes`` beside their data; ``has_keys`` says whether a keyspace has any here.
+        """Record the keyspaces' ``modes``. ``has_keys`` returns whether a keyspace has data on this node.
 
         Raises:
-            ConfigError: a keyspace with data had another mode.
+            ConfigError: The mode of a keyspace with data has changed.
         """
         for name, mode in modes.items():
             had = identity.modes.get(name, "ap")
@@ -270,7 +276,7 @@ class IdentityFile:
 
 
 def _check(fields: Mapping[str, object]) -> str:
-    """Return what a changed digit does not leave as it is: the CRC-32 of the fields, in hexadecimal."""
+    """Return the CRC-32 of the fields, in hexadecimal."""
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
 
 

@@ -1,4 +1,4 @@
-"""The modes that a node runs and the keyspaces that they serve; both may grow while it does."""
+"""The registry of a node's modes and keyspaces. Both can be added while the node is running."""
 
 from __future__ import annotations
 
@@ -12,9 +12,13 @@ from kvbus.wire.client_requests import ServedKeyspace
 
 
 class ServedModes:
-    """All by name: ``modes``, ``operations`` of each, and ``served`` keyspaces as the intake must know them.
+    """The modes that a node runs and the keyspaces that they serve.
 
-    ``frame_modes`` has the mode of each kind of peer frames.
+    Attributes:
+        modes: The mode instances, by mode name.
+        operations: The operations that each mode supports, by mode name.
+        served: The request parser's view of each keyspace, by keyspace name.
+        frame_modes: The name of the mode that handles each peer frame kind.
     """
 
     def __init__(
@@ -24,10 +28,10 @@ class ServedModes:
         find_mode: Callable[[str], ModePlugin],
         readiness: Readiness,
     ) -> None:
-        """Create the modes of ``keyspaces``, which are those of ``context``.
+        """Create the modes of ``keyspaces``, which must be the same mapping as in ``context``.
 
         Raises:
-            ConfigError: one is unknown.
+            ConfigError: A mode is unknown.
         """
         self._context = context
         self._find_mode = find_mode
@@ -43,7 +47,7 @@ class ServedModes:
             self._serve(keyspace)
 
     def open(self, keyspace: Keyspace) -> Mapping[str, float]:
-        """Serve one more keyspace, or one with other settings; return the jobs of a mode that is new."""
+        """Add or update a keyspace. If this creates a new mode, return that mode's periodic jobs."""
         self.keyspaces[keyspace.name] = keyspace
         is_new = keyspace.mode not in self.modes
         if is_new:
@@ -54,7 +58,7 @@ class ServedModes:
         return self.modes[keyspace.mode].jobs() if is_new else {}
 
     def leaders(self, keyspace: Keyspace) -> Collection[int] | None:
-        """Return the partitions of a keyspace whose leader this node knows; None where there are no leaders."""
+        """Return the partitions whose leader this node knows, or None if the keyspace's mode has no leaders."""
         return self.modes[keyspace.mode].leaders() if keyspace.mode == "cp" else None
 
     def _create(self, plugin: ModePlugin) -> None:

@@ -1,7 +1,7 @@
-"""``topology.json``: the newest topology document, and the node's votes on the next one.
+"""``topology.json``, which stores the newest topology document and the node's Paxos votes on the next one.
 
-Without the file it is epoch 1, which follows from the configuration. The file is one JSON object, replaced in one
-durable step; the documents in it have check sums of their own.
+If the file is absent, the topology is at epoch 1 and is derived from the configuration. The file is one JSON object and
+is replaced atomically and durably. The documents in it have their own checksums.
 
 ``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
 written, so without the reserve a node with a full disk could not even be decommissioned.
@@ -31,7 +31,7 @@ _RESERVED_DOCUMENTS = 4
 
 
 class TopologyFile:
-    """Reads and replaces ``topology.json`` in one data directory; ``mint`` makes the name of a new memory."""
+    """Reads and replaces ``topology.json`` in one data directory. ``mint`` generates a new voter id."""
 
     def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
         self._disk = disk
@@ -40,10 +40,10 @@ class TopologyFile:
         self._kept: Kept | None = None
 
     def read(self) -> Document | None:
-        """Return the document of an epoch after the first, if this node has one.
+        """Return the stored document, or None if there is none or it is still at epoch 1.
 
         Raises:
-            CorruptionError: the file cannot be read.
+            CorruptionError: The file cannot be parsed.
         """
         try:
             data = self._disk.read(_PATH)
@@ -68,13 +68,14 @@ class TopologyFile:
 
     @property
     def voter(self) -> str:
-        """The name of the memory that was read; empty where there is none yet."""
+        """The voter id that was read from the file, or empty if there is none yet."""
         return self._kept.voter if self._kept is not None else ""
 
     def start(self, document: Document, *, is_copy: bool) -> Kept:
-        """Return what this node keeps; ``document`` is the newest that it knows.
+        """Return the node's initial Paxos state. ``document`` is the newest document that it knows.
 
-        Of a directory that is a copy the votes do not count as its own: later ones may have been lost with another.
+        A copied data directory gets a new voter id and no votes, because it may lack votes cast after the copy was
+        made.
         """
         kept = self._kept
         if kept is None or is_copy:
@@ -87,7 +88,7 @@ class TopologyFile:
         """Replace the file durably.
 
         Raises:
-            OSError: the disk is full or failing; the file is as it was.
+            OSError: The disk is full or failing. The file is unchanged.
         """
         fields = {
             "format": _FORMAT,
@@ -139,10 +140,10 @@ class Reserve:
 
 
 def document_in(data: bytes) -> Document:
-    """Return the topology document that the content of a ``topology.json`` holds.
+    """Return the topology document from the contents of a ``topology.json``.
 
     Raises:
-        ValueError, KeyError, TypeError, RecursionError: it is damaged.
+        ValueError, KeyError, TypeError, RecursionError: The contents are corrupt.
     """
     return _document(json.loads(data)["document"])
 

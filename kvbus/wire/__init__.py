@@ -1,1 +1,1 @@
-"""The bytes on the wire: client protocol (PROTOCOL.md), peer protocol (PEER_PROTOCOL.md), CBOR."""
+"""Wire formats: the client protocol (PROTOCOL.md), the peer protocol (PEER_PROTOCOL.md) and strict CBOR."""

@@ -1,7 +1,8 @@
-"""Strict CBOR: one map in, one map out.
+"""Strict CBOR encoding and decoding of message bodies, each of which is a single map.
 
-Refused: every tag but 64 (JavaScript's typed arrays, read as bytes), indefinite lengths, duplicate keys, nesting
-deeper than 16, keys that are neither text nor bytes, bytes after the item.
+The decoder rejects indefinite lengths, duplicate keys, nesting deeper than 16, keys that are neither text nor bytes,
+and trailing bytes. It also rejects every tag except 64 (JavaScript's typed arrays), which it reads as bytes.
+
 Source: RFC 8949; PROTOCOL.md, "Body".
 """
 
@@ -20,7 +21,7 @@ __all__ = ["ARRAY", "BYTES", "MAX_DEPTH", "NUMBER", "CborError", "decode_map", "
 
 MAX_DEPTH = 16
 
-# cbor2 decodes these tags itself and never shows them to tag_hook, so each needs a decoder that refuses it.
+# cbor2 decodes these tags itself and never passes them to tag_hook, so each needs a decoder that rejects it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 _TYPED_ARRAY_TAG = 64
 NUMBER, BYTES, ARRAY = 0x00, 0x40, 0x80
@@ -46,7 +47,7 @@ def _typed_array(value: object, immutable: bool) -> object:
 
 
 class _Decoders(local):
-    """One decoder a thread, used again for every body: making one costs more than a small body's decoding."""
+    """One reusable decoder per thread. Creating a decoder costs more than decoding a small body."""
 
     def __init__(self) -> None:
         self.decoder = CBORDecoder(
@@ -64,10 +65,10 @@ _decoders = _Decoders()
 
 
 def decode_map(body: bytes) -> dict[str, object]:
-    """Decode one CBOR map with text keys; byte-string keys become text.
+    """Decode one CBOR map with text keys. Byte-string keys are converted to text.
 
     Raises:
-        CborError: the bytes are anything else.
+        CborError: The body is not a single strict CBOR map.
     """
     stream = BytesIO(body)
     decoder = _decoders.decoder
@@ -101,9 +102,9 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
 
 
 def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[bytes]]) -> bytes:
-    """Encode the map ``fields`` (at most 22) with one more field, ``lists``, most of which hold one byte string.
+    """Encode ``fields`` (at most 22) plus the field ``name``, whose ``lists`` usually hold one byte string each.
 
-    The encoder takes 0.8 µs for such a list; heads that lists of one length share take 0.2 µs.
+    The encoder takes 0.8 µs for such a list. Reusing a cached head for each string length takes 0.2 µs.
     """
     try:
         strings = [only for (only,) in lists]

@@ -1,4 +1,4 @@
-"""Finished calls to reply bodies. Source: PROTOCOL.md, "Reply"."""
+"""Encodes the replies to completed client calls. Source: PROTOCOL.md, "Reply"."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ def error_map(error: ClientError) -> dict[str, object]:
 
 
 class Refusal:
-    """The reply to requests that are refused for one and the same reason, encoded but for their ids."""
+    """A pre-encoded error reply for requests that are rejected for the same reason. Only the id differs."""
 
     def __init__(self, error: ClientError) -> None:
         self._after_id = dumps({"ok": False, "error": error_map(error)})[1:]
 
     def reply_to(self, request_id: int | bytes) -> bytes:
-        """Encode the reply to one of them."""
+        """Encode the reply for one request."""
         return b"".join((_ID_OF_THREE, dumps(request_id), self._after_id))
 
 
 def encode_reply(call: Call, reply_bytes: int) -> bytes:
-    """Encode the reply to a finished call.
+    """Encode the reply to a completed call.
 
-    A batch whose values do not fit into ``reply_bytes`` gets ``too_large`` for each key that no longer does.
+    If the values of a batch exceed ``reply_bytes``, each key that does not fit gets a ``too_large`` error.
     """
     if call.error is not None:
         return dumps({"id": call.id, "ok": False, "error": error_map(call.error)})
@@ -64,7 +64,7 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
 
 
 def _plain_reply(call: Call) -> bytes | None:
-    """Write by hand what the encoder would make of a put's reply, or a get's with one value; None for any other."""
+    """Encode the reply to a put or a single-value get without the CBOR encoder. Return None for any other reply."""
     number, token = call.id, call.tokens[0] if call.tokens else None
     if type(number) is not int:
         return None

@@ -1,4 +1,4 @@
-"""Client frames to columns: parse, check every limit, group what shares kind, keyspace and options.
+"""Parses client requests, checks their limits, and batches them into columns by kind, keyspace and options.
 
 Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 """
@@ -35,17 +35,17 @@ from kvbus.wire.request_options import KIND_OF, NODE_OPS, UNSERVED, ServedKeyspa
 __all__ = ["RETRY_AFTER_MS", "Intake", "ServedKeyspace"]
 
 RETRY_AFTER_MS = 100
-# Waiting counts in steps, so that requests still share columns.
+# Queueing time is rounded down to this step, so that requests keep equal deadlines and can share columns.
 _WAIT_STEP_MS = 50
-# A longer body that is to be shed is not decoded for its id.
+# When load is shed, a body longer than this is not decoded to find its id.
 _DECODED_SHED_BYTES = 1 << 18
 
 
 class Intake:
-    """Collects client frames of one tick.
+    """Collects the client requests of one tick.
 
-    ``refused`` holds the calls that failed before any node code ran, ``operations`` counts the reads and writes taken.
-    ``held`` keeps what has to wait for an earlier operation of the same client; without it nothing does.
+    ``refused`` holds the calls that failed before they reached the node. ``operations`` counts the accepted reads and
+    writes. ``held`` queues operations behind earlier ones of the same client. If it is None, no operation waits.
     """
 
     def __init__(
@@ -55,12 +55,12 @@ class Intake:
         self._limits = limits
         self._held = held
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
-        # Those of the request before: the next one is mostly of its kind.
+        # The columns of the previous request, cached because the next request usually belongs to the same ones.
         self._last: RequestColumns | None = None
         self._alone: list[RequestColumns] = []
         self._scans: list[ScanRequest] = []
         self._node_requests: list[NodeRequest] = []
-        # Of the request in hand, if an earlier one of its client has no answer yet.
+        # Separate columns for the current request, used if it must wait for an earlier one from the same client.
         self._divided: RequestColumns | None = None
         self.refused: list[Call] = []
         self.operations = 0
@@ -77,13 +77,13 @@ class Intake:
         }
 
     def open(self, name: str, keyspace: ServedKeyspace) -> None:
-        """Take requests to one more keyspace."""
+        """Start accepting requests for another keyspace."""
         self._keyspaces[name] = keyspace
 
     def add(self, origin: ClientOrigin | PeerOrigin, body: bytes, waited_ms: int = 0) -> None:
-        """Parse one frame's body into this tick's columns, or refuse it with a coded error.
+        """Parse one request body into this tick's columns, or reject it with an error code.
 
-        One that has waited for its turn until its deadline is not begun any more.
+        A request that has used up its deadline in the queue is rejected without being started.
         """
         request_id: int | bytes | None = None
         op = "?"
@@ -115,7 +115,7 @@ class Intake:
     def _takes_plain(
         self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
     ) -> bool:
-        """Take a get or put without options; False where something is wrong with it, which the long way names."""
+        """Accept a get or put without options. Return False if it is invalid, so that the full parser reports why."""
         keyspace, limits = self._keyspaces.get(name), self._limits
         if keyspace is None or op not in keyspace.operations:
             return False
@@ -132,7 +132,7 @@ class Intake:
         return True
 
     def shed(self, origin: ClientOrigin, body: bytes) -> None:
-        """Refuse a request because too many wait; nothing but its id is looked at."""
+        """Reject a request because too many are queued. Only its id is parsed."""
         request_id = request_fields.leading_id(body)
         if request_id is None and len(body) <= _DECODED_SHED_BYTES:
             with suppress(CborError, ClientError):
@@ -144,11 +144,11 @@ class Intake:
         self._refuse(origin, request_id, "?", error)
 
     def refuse_frames(self, origin: ClientOrigin, count: int) -> None:
-        """Refuse a message that has neither one frame nor an empty delimiter and one frame."""
+        """Reject a message that is neither a single frame nor an empty delimiter followed by a single frame."""
         self._refuse(origin, None, "?", BadRequest(f"a request is one frame (REQ: after an empty one), not {count}"))
 
     def hand_over(self, tick: Tick) -> list[Call]:
-        """Move what was collected into ``tick``; return the refused calls."""
+        """Move the collected requests into ``tick``, and return the rejected calls."""
         refused = self.refused
         self.operations = 0
         if self._columns or self._alone:
@@ -278,7 +278,7 @@ class Intake:
         self._node_requests.append(NodeRequest(call, fields))
 
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
-        """Return the columns that ``call`` belongs to: its own ones if part of it has to wait."""
+        """Return the columns for ``call``. It gets separate columns if some of its operations must wait."""
         if self._held is None or self._held.admits(call, name, keys):
             last = self._last
             if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:
@@ -288,7 +288,7 @@ class Intake:
         return self._divided
 
     def _divide(self, columns: RequestColumns) -> None:
-        """Add to this tick's columns what need not wait."""
+        """Queue the operations that must wait, and add the others to this tick's columns."""
         self._divided = None
         begun = cast("HeldOperations", self._held).hold(columns)
         if begun.keys:
@@ -296,7 +296,7 @@ class Intake:
 
     def _column(self, kind: str, name: str, options: Options) -> RequestColumns:
         if options.explain:
-            # What is told of a batch must be about this one key.
+            # An explanation describes a whole batch, so this key needs a batch of its own.
             self._alone.append(RequestColumns(kind, name, options))
             return self._alone[-1]
         columns = self._columns.get((kind, name, options))
@@ -320,10 +320,10 @@ class Intake:
 
 
 def _take_off_deadline(fields: dict[str, object], waited_ms: int) -> None:
-    """Leave the request the time that its wait has left it.
+    """Subtract the queueing time from the request's deadline.
 
     Raises:
-        Overloaded: that is too little to begin.
+        Overloaded: Too little time remains to start the request.
     """
     asked_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms
     if waited_ms >= asked_ms * DEADLINE_SHARE:

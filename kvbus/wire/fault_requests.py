@@ -1,4 +1,4 @@
-"""The fields of a client's fault requests, checked; an error names the fix. Source: PROTOCOL.md, "Faults"."""
+"""Parsing and validation of fault-injection requests. Source: PROTOCOL.md, "Faults"."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ FIELDS: Mapping[str, frozenset[str]] = {
     "admin.faults": frozenset(),
     "admin.heal": frozenset(),
 }
-"""What each fault operation may carry beside the fields that all requests have."""
+"""The fields that each fault operation accepts in addition to the common request fields."""
 
 
 class FaultOrder(NamedTuple):
-    """Rules to put in force, one for each of some directions, and at which of their ends."""
+    """The rules to install, one per link direction, and the ends of the links at which they apply."""
 
     rules: Sequence[tuple[Way, Rule]]
     ends: tuple[End, ...]
 
 
 def fault_order(op: str, fields: Mapping[str, object], names: Sequence[str]) -> FaultOrder:
-    """Read ``admin.partition`` or ``admin.fault``; ``names`` are the cluster's nodes.
+    """Parse an ``admin.partition`` or ``admin.fault`` request. ``names`` lists the cluster's nodes.
 
     Raises:
-        BadRequest: a field is missing or wrong.
+        BadRequest: A field is missing or invalid.
     """
     is_partition = op == "admin.partition"
     kind = PARTITION if is_partition else _kind(fields)
@@ -56,7 +56,7 @@ def fault_order(op: str, fields: Mapping[str, object], names: Sequence[str]) -> 
 
 
 def rule_map(way: Way, rule: Rule, *, at: End, lost: int, held_bytes: int) -> dict[str, object]:
-    """Return a rule that is in force as replies show it."""
+    """Return an active rule in the form in which it appears in replies."""
     return {
         "from": way[0],
         "to": way[1],
@@ -82,7 +82,7 @@ def _rule(kind: str, sides: str, numbers: Mapping[str, float]) -> Rule:
 
 
 def _written(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[Way, str]]:
-    """Return the directions that are meant, each with the text that shows it."""
+    """Return the link directions that the request selects, each with its display text."""
     sides, ways = fields.get("sides"), fields.get("ways")
     if (sides is None) == (ways is None):
         raise BadRequest('send either sides, such as "n1 | n2,n3", or ways, such as [["n1", "n2"]]')

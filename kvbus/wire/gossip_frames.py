@@ -1,4 +1,4 @@
-"""A gossip digest's bytes. Source: PEER_PROTOCOL.md, "Gossip"."""
+"""The binary encoding of gossip digests. Source: PEER_PROTOCOL.md, "Gossip"."""
 
 from __future__ import annotations
 
@@ -20,13 +20,12 @@ _CHECKSUM = Struct("<I")
 
 
 class DigestCodec:
-    """Encodes and decodes the digests of one cluster, by its name and its members' agreement (see HELLO)."""
+    """Encodes and decodes the digests of one cluster, identified by its name and ``agreement`` (see HELLO)."""
 
     def __init__(self, cluster: str, agreement: str) -> None:
         self._mark = sha256(f"{cluster} {agreement}".encode()).digest()[:8]
 
     def encode(self, digest: Digest) -> bytes:
-        """Encode a digest."""
         count = len(digest.heartbeats)
         body = b"".join(
             [
@@ -41,7 +40,7 @@ class DigestCodec:
         """Decode a digest.
 
         Raises:
-            PeerProtocolError: it is damaged, of another version or of another cluster.
+            PeerProtocolError: The frame is corrupt, has another version or belongs to another cluster.
         """
         if len(frame) < _HEAD.size + _CHECKSUM.size:
             raise PeerProtocolError(f"a frame of {len(frame)} bytes is no digest")

@@ -1,4 +1,4 @@
-"""Who may open a link: judges a peer's hello. Source: PEER_PROTOCOL.md, "Handshake"."""
+"""The peer handshake, which checks a hello before a link is opened. Source: PEER_PROTOCOL.md, "Handshake"."""
 
 from __future__ import annotations
 
@@ -11,22 +11,23 @@ from kvbus.core.types import NodeIndex
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 
 INCARNATION_SECONDS = 15
-"""A new data directory's first incarnation is the time since 2025 in these."""
+"""A new data directory's first incarnation is the time since the start of 2025, in units of this many seconds."""
 _MAX_FORMER_IDS = 32
 """Keeps a hello well below its size limit."""
 
 
 class Known(NamedTuple):
-    """What this node remembers of a member: the id of its data directory and its highest incarnation."""
+    """The stored state of a peer: the id of its data directory and its highest incarnation."""
 
     node_id: str
     incarnation: int
 
 
 class Refusal(NamedTuple):
-    """Why a hello is refused. One that ``fences`` says that the process behind it is not the member that it names.
+    """The reason for rejecting a hello.
 
-    ``has_left`` says that the member was given up or has left, whatever it knows itself.
+    ``fences`` means that the sending process is not the member that it claims to be. ``has_left`` means that the member
+    was force-removed or decommissioned, even if the sender does not know this.
     """
 
     reason: str
@@ -35,16 +36,21 @@ class Refusal(NamedTuple):
 
 
 class Handshake:
-    """Compares hellos with this node's own and with what it remembers.
+    """Checks peers' hellos against this node's own hello and its stored knowledge of the peers.
 
-    ``known`` is durable: a member whose data directory was emptied or replaced comes with another id. It is accepted if
-    its incarnation is higher, so that it gives no version number a second time, and told that it lacks what it had. So
-    are ``joined``, whether a peer has ever accepted this node with the data directory that it has, and ``filling``,
-    whether it was told that and has not got everything back yet. A copy of a data directory, put in its place, lacks
-    what came after it if the member was started since: then peers have met a later incarnation than it knows of.
+    A member whose data directory was emptied or replaced connects with a new id. It is accepted only with a higher
+    incarnation, so that it never reuses a version number. It is then notified that it must rebuild its data. A restored
+    copy of a data directory is out of date if the member has been started since the copy was made. Peers detect this,
+    because they have seen a later incarnation than the copy has recorded.
 
-    ``former_ids`` is durable too. It lists the ids of replaced data directories, and members pass it on in their
-    hellos. A restored backup is recognized by it even if no directory from the time of the backup is left.
+    The following attributes are persisted.
+
+    Attributes:
+        known: The data directory id and highest incarnation of each peer.
+        joined: Whether a peer has ever accepted this node with its current data directory.
+        filling: Whether this node has been notified that it lost data and has not finished rebuilding.
+        former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
+            restored backup even if no directory from the time of the backup remains.
     """
 
     def __init__(
@@ -66,11 +72,11 @@ class Handshake:
         self.features: dict[str, tuple[str, ...]] = {}
         self.joined = joined
         self.filling = filling
-        # Of which incarnation's directory this one is a copy, until a peer has heard it.
+        # The last incarnation recorded in this directory if it is a copy. It is reset once a peer accepts the node.
         self.copy_of = own.copy_of
         self.former_ids = own.former_ids
         self._was_filled = False
-        # The incarnations with which members came whose data directories replace others.
+        # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
 
     @property
@@ -83,7 +89,7 @@ class Handshake:
         return self._own.epoch if self._topology is None else self._topology.epoch
 
     def renewed(self) -> None:
-        """Follow a newer topology: what was known of a member is not true of a later one of the same name."""
+        """Adapt to a new topology by forgetting members whose name now belongs to a different member."""
         for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
             del self.known[name]
             self._replaced.pop(name, None)
@@ -96,7 +102,7 @@ class Handshake:
         return replace(self.own, to=member, knows="" if known is None else known.node_id)
 
     def judge(self, hello: Hello) -> Refusal | None:
-        """Return why the hello is refused, or None; an accepted one is remembered."""
+        """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded."""
         own = self._own
         if hello.version != PEER_PROTOCOL_VERSION:
             return Refusal(
@@ -135,8 +141,8 @@ class Handshake:
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
         is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
         if are_strangers and not is_backup and min(hello.epoch, self._epoch) == 1:
-            # One of two members may have a new data directory, and the other one knows it then. Once members have come
-            # or gone both may, and one be a copy from before.
+            # If only one of the two members has a new data directory, the other one still has its known id. After a
+            # membership change, both may have new directories, and one of them may be a copy from before the change.
             return Refusal(
                 f"{hello.name} is of another cluster that is called {own.cluster!r} as well; stop one of the two, or "
                 "correct the member addresses"
@@ -175,9 +181,9 @@ class Handshake:
         return node is not None and (self._topology is None or bool(self._topology.living >> node & 1))
 
     def welcomed(self, fills: bool) -> bool:
-        """Take a peer's answer to this node's own hello; say whether there is something new to remember.
+        """Handle a peer's WELCOME, and return whether the state has changed and must be persisted.
 
-        ``fills`` is its word that the data directory replaces another one.
+        ``fills`` means that, according to the peer, this node's data directory replaces another one.
         """
         fills = fills and not self._was_filled
         is_new = not self.joined or self.copy_of > 0 or (fills and not self.filling)
@@ -185,15 +191,15 @@ class Handshake:
         return is_new
 
     def filled(self) -> None:
-        """Take note that this node has got back what it lacked; peers go on saying so to this start of it."""
+        """Record that the rebuild is complete. Peers keep requesting a rebuild until this node restarts."""
         self.filling, self._was_filled = False, True
 
     def is_to_fill(self, hello: Hello) -> bool:
-        """Say whether the sender of an accepted hello lacks what it had: its data directory replaces another one."""
+        """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""
         return self._replaced.get(hello.name) == hello.incarnation
 
     def node_ids(self) -> dict[str, str]:
-        """Return the ids of the data directories of this node and the members that it has met, by name."""
+        """Return the data directory ids of this node and of all known peers, by member name."""
         return {name: known.node_id for name, known in self.known.items()} | {self._own.name: self._own.node_id}
 
     def member(self, name: str) -> NodeIndex:

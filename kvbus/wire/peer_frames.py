@@ -1,7 +1,7 @@
-"""Peer frames: a fixed head, then what the kind says. Source: PEER_PROTOCOL.md.
+"""Peer frames, which consist of a fixed header and a payload that depends on the kind. Source: PEER_PROTOCOL.md.
 
-Data frames go one way, from a node's DEALER to the peer's ROUTER, and answers come back on the peer's own DEALER.
-Only the handshake is answered on the socket it arrived at.
+Data frames travel in one direction, from a node's DEALER to the peer's ROUTER. The peer responds through its own
+DEALER. Only the handshake is answered on the socket on which it arrived.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ REFUSED = 3
 FENCED = 4
 LEFT = 5
 FILLS = 1
-"""A refusal of a process that is not the member it takes itself for, and is to serve nobody."""
+"""A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 
 _HEAD = Struct("<BBHIQQ")
 HEAD_BYTES = _HEAD.size
 
 
 class Head(NamedTuple):
-    """A data frame's head: its kind, flags, the keyspace's space, the batch it belongs to, the sender's epoch."""
+    """A data frame's header: the kind, the flags, the keyspace's number, the batch id and the sender's epoch."""
 
     kind: int
     flags: int
@@ -43,15 +43,15 @@ class Head(NamedTuple):
 
 
 def pack_head(kind: int, *, space: int, batch: int, epoch: Epoch, flags: int = 0) -> bytes:
-    """Encode a data frame's head."""
+    """Encode a data frame's header."""
     return _HEAD.pack(kind, flags, 0, space, batch, epoch)
 
 
 def unpack_head(frame: bytes) -> Head:
-    """Decode a data frame's head.
+    """Decode a data frame's header.
 
     Raises:
-        PeerProtocolError: the frame is shorter than a head, or its reserved bytes are not zero.
+        PeerProtocolError: The frame is shorter than a header, or its reserved bytes are not zero.
     """
     if len(frame) < HEAD_BYTES:
         raise PeerProtocolError(f"a frame of {len(frame)} bytes has no head")
@@ -63,10 +63,11 @@ def unpack_head(frame: bytes) -> Head:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Hello:
-    """The first message on every link: who speaks, for which cluster, and under which agreement.
+    """The first message on every link, which identifies the sender and its cluster.
 
-    ``node_id`` was minted into the sender's data directory; ``incarnation`` grows at each of its starts; ``agreement``
-    is a digest of what all members must agree on (members, partitions, replicas, keyspaces and their modes).
+    ``node_id`` is the id of the sender's data directory. ``incarnation`` increases each time the sender starts.
+    ``agreement`` is a digest of the settings that all members must share: the members, partitions, replicas, keyspaces
+    and their modes.
     """
 
     version: int
@@ -77,13 +78,13 @@ class Hello:
     epoch: int
     agreement: str
     joined: bool = True
-    """Whether a peer has ever accepted the sender with the data directory that it has."""
+    """Whether a peer has ever accepted the sender with its current data directory."""
     copy_of: int = 0
-    """The last incarnation in the directory of which the sender's is a copy; 0 if it is none."""
+    """If the sender's data directory is a copy, the last incarnation recorded in that copy. Otherwise 0."""
     to: str = ""
-    """The member that it is meant for; empty if the sender does not say."""
+    """The name of the intended receiver, or empty if the sender does not specify one."""
     knows: str = ""
-    """The id of that member's data directory as the sender has met it; empty if it has not."""
+    """The id of the receiver's data directory as the sender last saw it, or empty if they have never connected."""
     former_ids: tuple[str, ...] = ()
     """The ids of data directories in the sender's cluster that have been replaced."""
     features: tuple[str, ...] = ()
@@ -98,7 +99,7 @@ def decode_hello(frame: bytes) -> Hello:
     """Decode a hello frame.
 
     Raises:
-        PeerProtocolError: it is not one, or a field is missing or of the wrong type.
+        PeerProtocolError: The frame is not a hello, or a field is missing or has the wrong type.
     """
     if not frame or frame[0] != HELLO:
         raise PeerProtocolError("the first frame of a link must be a hello")
@@ -155,22 +156,26 @@ def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def encode_welcome(own: Hello, *, fills: bool = False) -> bytes:
-    """Encode the answer to an accepted hello: the answering node's ``own``, so that it is judged as well.
+    """Encode the response to an accepted hello.
 
-    ``fills``: the data directory of the one that is welcomed replaces another one.
+    It includes the responder's ``own`` hello, so both sides are checked.
+
+    ``fills`` notifies the receiver that its data directory replaces another one.
     """
     return bytes([WELCOME, FILLS if fills else 0]) + own.encode()
 
 
 def decode_welcome(frame: bytes) -> tuple[bool, Hello | None]:
-    """Return whether the receiver's data directory replaces another one, and who welcomes it (earlier versions: None).
+    """Return whether the receiver's data directory replaces another one, and the responder's hello.
+
+    The hello is None if the responder runs an earlier version.
 
     Raises:
-        PeerProtocolError: what follows is no hello.
+        PeerProtocolError: The embedded hello is malformed.
     """
     return frame[1:2] == bytes([FILLS]), decode_hello(frame[2:]) if len(frame) > 2 else None
 
 
 def encode_refusal(reason: str, fences: bool = False, has_left: bool = False) -> bytes:
-    """Encode the answer to a hello that is not accepted; ``reason`` names the fix."""
+    """Encode the response to a rejected hello. ``reason`` should explain how to fix the problem."""
     return bytes([LEFT if has_left else FENCED if fences else REFUSED]) + reason.encode()

@@ -1,7 +1,7 @@
-"""The commonest requests, read without the CBOR decoder, which takes three times as long.
+"""A fast path that parses the most common requests without the CBOR decoder, which takes three times as long.
 
-These are a ``get`` or ``put`` without options, its fields in the order of PROTOCOL.md: ``id`` (a number), ``op``,
-perhaps ``ks``, ``key``, ``value``. Any other body is left to the decoder, which would find the same in these.
+It handles a ``get`` or ``put`` without options whose fields are in the order of PROTOCOL.md: a numeric ``id``, ``op``,
+an optional ``ks``, ``key`` and ``value``. The result equals the decoder's. Any other body is left to the decoder.
 
 Source: RFC 8949, section 3.
 """
@@ -16,7 +16,7 @@ _MAP, _TEXT, _BYTES = 0xA0, 0x60, 0x40
 
 
 def _counted(first_byte: int, sizes: range, each: bytes) -> bytes:
-    """Return a pattern for a byte that tells a size, and so many bytes."""
+    """Return a pattern that matches a length byte followed by that many bytes."""
     return b"|".join(rb"\x%02x%b{%d}" % (first_byte + size, each, size) for size in sizes)
 
 
@@ -34,7 +34,7 @@ _number = int.from_bytes
 
 
 def plain_request(body: bytes) -> tuple[int, str, bytes, bytes | None] | None:
-    """Return id, keyspace, key and value (None: it is a get); None for any other body."""
+    """Return the id, keyspace, key and value (None for a get), or None if the fast path does not apply."""
     found = _match(body)
     if found is None:
         return None

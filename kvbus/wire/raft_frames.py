@@ -1,6 +1,6 @@
-"""Raft messages as bytes. Source: PEER_PROTOCOL.md, "CP frames".
+"""The binary encoding of Raft messages. Source: PEER_PROTOCOL.md, "CP frames".
 
-Heartbeats and their answers are as many as there are groups, so those of all groups that go to one peer share a frame.
+Every group sends heartbeats, so all heartbeats to one peer share a frame. The same applies to heartbeat responses.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ _FIXED: Mapping[int, tuple[type[Message], Struct]] = {
 _NUMBERS: Mapping[type, int] = {kind: number for number, (kind, _) in _FIXED.items()}
 _APPEND_HEAD = Struct("<BQQQQI")
 _APPEND_ONE = Struct("<BQQQQIQII")
-"""Up to the bytes of an append's only entry."""
+"""The header of an append with a single entry, up to the bytes of that entry."""
 _BEAT = Struct("<IQQQQQ")
 _BEAT_ANSWER = Struct("<IQQQ")
 
 
 def pack_message(message: Message) -> bytes:
-    """Encode any message but heartbeats and their answers."""
+    """Encode any message except a heartbeat or a heartbeat response."""
     if isinstance(message, Append):
         term, previous_index, previous_term, terms, entries, commit = message
         count = len(terms)
@@ -54,10 +54,10 @@ def pack_message(message: Message) -> bytes:
 
 
 def unpack_message(data: bytes) -> Message:
-    """Decode what :func:`pack_message` gave.
+    """Decode the output of :func:`pack_message`.
 
     Raises:
-        PeerProtocolError: it is nothing of that kind.
+        PeerProtocolError: The data is not a valid Raft message.
     """
     try:
         if data[0] == _APPEND and len(data) >= _APPEND_ONE.size:
@@ -89,7 +89,7 @@ def unpack_beats(data: bytes) -> list[tuple[int, Heartbeat]]:
     """Decode heartbeats.
 
     Raises:
-        PeerProtocolError: the length fits none.
+        PeerProtocolError: The length is not a multiple of the size of a heartbeat.
     """
     if len(data) % _BEAT.size:
         raise PeerProtocolError(f"{len(data)} bytes of heartbeats")
@@ -97,15 +97,15 @@ def unpack_beats(data: bytes) -> list[tuple[int, Heartbeat]]:
 
 
 def pack_beat_answers(answers: Iterable[tuple[int, HeartbeatAnswer]]) -> bytes:
-    """Encode answers to heartbeats, each with its group."""
+    """Encode heartbeat responses, each with its group."""
     return b"".join([_BEAT_ANSWER.pack(group, *answer) for group, answer in answers])
 
 
 def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatAnswer]]:
-    """Decode answers to heartbeats.
+    """Decode heartbeat responses.
 
     Raises:
-        PeerProtocolError: the length fits none.
+        PeerProtocolError: The length is not a multiple of the size of a response.
     """
     if len(data) % _BEAT_ANSWER.size:
         raise PeerProtocolError(f"{len(data)} bytes of answers to heartbeats")

@@ -1,6 +1,6 @@
-"""The fields of a client's request, checked against their types and limits; an error names the fix.
+"""Validation of the types and limits of the fields in a client request.
 
-A whole column is checked at once, and item by item only to say what is wrong with it.
+A column is checked as a whole. Its items are checked individually only to produce a precise error.
 
 Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 """
@@ -37,7 +37,7 @@ def request_id(fields: Mapping[str, object]) -> int | bytes:
 
 
 def text(fields: dict[str, object], name: str, absent: str | None = None) -> str:
-    """Return a field that holds text; encoders of Perl and Ruby write it as a byte string, which becomes text."""
+    """Return a text field. A byte string is converted to text, because Perl and Ruby encoders send text that way."""
     found = fields.get(name, absent)
     if type(found) is bytes:
         try:
@@ -50,8 +50,8 @@ def text(fields: dict[str, object], name: str, absent: str | None = None) -> str
 
 
 def leading_id(body: bytes) -> int | bytes | None:
-    """Return the id of a body in which it stands first, as most clients write it, without decoding the rest."""
-    # Some encoders write every map's length in one or two bytes of its own, after B8 or B9.
+    """Return a request's id without decoding the rest of the body, if it is the first field, as with most clients."""
+    # Some encoders always write a map's length in one or two separate bytes, after B8 or B9.
     begin = {0xB8: 2, 0xB9: 3}.get(body[0], 1) if body else 1
     if len(body) < begin + 4 or not 0xA1 <= body[0] <= 0xB9 or body[begin : begin + 3] != _ID_FIRST:
         return None
@@ -71,7 +71,7 @@ def leading_id(body: bytes) -> int | bytes | None:
 
 
 def clipped(name: object) -> str:
-    """Show a name from outside: an error must not be as long as a request may be."""
+    """Quote and truncate a name from a request, so that an error message cannot grow as long as the request."""
     shown = repr(name[:_SHOWN_CHARACTERS] if isinstance(name, str) else type(name).__name__)
     return shown + "…" if isinstance(name, str) and len(name) > _SHOWN_CHARACTERS else shown
 
@@ -111,7 +111,7 @@ def value(found: object, limits: Limits) -> bytes:
 
 
 def values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:
-    """Return the values of a batch of ``count`` puts; only a peer that forwards deletes may send null ones."""
+    """Return the values of a batch of ``count`` puts. Only a peer that forwards deletes may send null values."""
     if type(found) is not list or len(cast("list[object]", found)) != count:
         raise BadRequest(f"values must be an array of {count} byte strings, one for each key")
     items = cast("list[bytes | None]", found)
@@ -121,7 +121,7 @@ def values(found: object, count: int, limits: Limits, *, from_peer: bool) -> lis
 
 
 def context(found: object) -> bytes | None:
-    """Return the context of one write; None where there is none."""
+    """Return the context of one write, or None if it has none."""
     if found is None:
         return None
     if type(found) is not bytes:
@@ -132,7 +132,7 @@ def context(found: object) -> bytes | None:
 
 
 def revision(fields: Mapping[str, object]) -> bytes:
-    """Return the revision that a ``cas`` expects, as its columns carry it; 0 says that the key must not exist."""
+    """Return the revision that a ``cas`` expects, encoded for the columns. 0 means that the key must not exist."""
     found = uint(fields, "rev", 0, MAX_REVISION)
     if found is None:
         raise BadRequest("cas needs rev: the one of an earlier reply, or 0 for a key that must not exist")
@@ -140,7 +140,7 @@ def revision(fields: Mapping[str, object]) -> bytes:
 
 
 def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
-    """Return what an ``incr`` adds, as text, and how it names itself."""
+    """Return the amount of an ``incr`` as text, and its idempotency id."""
     by, once = fields.get("by", 1), fields.get("once")
     if type(by) is not int or not -MAX_STEP <= by <= MAX_STEP:
         raise BadRequest(f"by must be an integer from {-MAX_STEP} to {MAX_STEP}")
@@ -150,7 +150,7 @@ def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
 
 
 def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
-    """Check the fields of a ``watch`` that other operations do not have, or not so."""
+    """Validate the fields that are specific to ``watch``."""
     for name in ("prefix", "cursor", "position"):
         if type(fields.get(name) or b"") is not bytes:
             raise BadRequest(f"{name} must be bytes")
@@ -187,7 +187,7 @@ def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | 
 
 
 def flag(fields: Mapping[str, object], name: str) -> bool:
-    """Return an optional flag; it is false where it is absent."""
+    """Return an optional flag, which defaults to false."""
     value = fields.get(name, False)
     if type(value) is not bool:
         raise BadRequest(f"{name} must be true or false")

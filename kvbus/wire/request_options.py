@@ -1,4 +1,4 @@
-"""Which fields each operation has, and the options that they come to. Source: PROTOCOL.md, "Request fields"."""
+"""The fields of each operation, and their conversion to request options. Source: PROTOCOL.md, "Request fields"."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _PLAIN: Mapping[str, frozenset[str]] = {
     "incr": frozenset({"id", "op", "ks", "key", "by", "once"}),
     "scan": frozenset({"id", "op", "ks"}),
 }
-"""The fields with which a request asks for nothing beyond its operation, in every mode."""
+"""For each operation, the fields that set no options in any mode."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _EVERY_MODES = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
@@ -71,7 +71,7 @@ KIND_OF = {
 
 
 class ServedKeyspace(NamedTuple):
-    """What the intake must know of a keyspace: its mode's name, version token and requests."""
+    """The facts needed to parse a keyspace's requests: its mode, version token name and supported operations."""
 
     mode: str
     token_name: str
@@ -79,10 +79,10 @@ class ServedKeyspace(NamedTuple):
 
 
 def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:
-    """Return what a request asks for beside its operation.
+    """Return the options of a request.
 
     Raises:
-        ClientError: a field is wrong, or is not served in this keyspace.
+        ClientError: A field is invalid, or this keyspace does not support it.
     """
     served = keyspace.operations[KIND_OF[op]]
     if fields.keys() <= (_WITH_CONTEXT if "ctx" in served else _PLAIN)[op]:
@@ -92,7 +92,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         if name not in _EVERY_MODES:
             option = "ctx" if name == "ctxs" else name
             plain = plain and option == "ctx"
-            # A flag that is false and an absent token ask for nothing.
+            # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
                 raise Unsupported(f"{op} has no {name} in keyspaces of mode {keyspace.mode}; send it without")
@@ -117,7 +117,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
 
 
 def check_names(fields: Mapping[str, object], op: str) -> None:
-    """Refuse a field that the operation does not have."""
+    """Reject any field that the operation does not accept."""
     for name in sorted(fields):
         if name not in _FIELDS[op]:
             raise BadRequest(f"{op} has no field {request_fields.clipped(name)}")

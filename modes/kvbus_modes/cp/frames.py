@@ -28,28 +28,34 @@ REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
 KNOWS_READ_INDEX = 1
-"""A flag of RAFT, BEATS and BEAT_ANSWERS; earlier versions neither set nor mind it."""
+"""A flag of RAFT, BEATS and BEAT_ANSWERS: the sender supports READ_INDEX. Earlier versions ignore it."""
 SHORT = 1
-"""A flag: the sender of a FORWARD takes one revision for all operations, and a FORWARD_ANSWER is such a one."""
+"""A flag for short responses, which carry one revision for all operations.
+
+On a FORWARD, it means that the sender accepts such a response. On a FORWARD_ANSWER, it marks the response as short.
+"""
 _SHORT_ANSWER = Struct("<QQ")
 _FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
 _BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 
 WITH_LIFE = b"life"
-"""What stands in ``values`` of a ``get`` that wants to know how long values live on."""
+"""The marker in ``values`` with which a ``get`` requests the remaining TTLs."""
 
 Found: TypeAlias = tuple[int, list[bytes]]
-"""A revision and values. Of a scan: whether it reaches to the end of the partition; see :mod:`.reading`."""
+"""A revision and values. For a scan, the number is 1 if the scan reached the end of the partition, and 0 if not."""
 
 Answer: TypeAlias = Found | ClientError
 
 
 class Asked(NamedTuple):
-    """Operations of one kind on one Raft group, as they travel to its leader.
+    """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
 
-    ``kind`` is ``get``, ``put`` (a value that is absent is a delete), ``incr`` or ``scan``. Increments have one key, in
-    ``values`` what is added, as text, and in ``expected`` how each names itself. A scan has one key, from which on it
-    reads, and in ``values`` the prefix and the most keys, as text.
+    ``kind`` is ``get``, ``put``, ``incr`` or ``scan``. A put whose value is None is a delete.
+
+    Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
+    ids.
+
+    A scan has one key, at which it starts. ``values`` holds the prefix, and ``expected`` holds the key limit as text.
     """
 
     kind: str
@@ -60,19 +66,19 @@ class Asked(NamedTuple):
     expected: Sequence[bytes | None]
     deadline_ms: int
     relays: bool = False
-    """Whether a receiver that does not lead the group may pass it on to the leader."""
+    """Whether a receiver that is not the leader may forward the request to the leader."""
     ttl_ms: int = 0
-    """For how long what is written lives; 0: for good."""
+    """The TTL of the written values, or 0 if they never expire."""
 
     def encode(self, deadline_ms: int, relays: bool) -> bytes:
-        """Return the payload of a FORWARD that has so much time left."""
+        """Return the payload of a FORWARD with ``deadline_ms`` as the remaining time."""
         return dumps({"_": [*self[:6], deadline_ms, relays, self.ttl_ms]})
 
 
 class Moved(NamedTuple):
-    """The receiver does not lead the group; ``leader`` is its short id as far as it knows.
+    """The response of a node that does not lead the group. ``leader`` is the leader's short id, if it is known.
 
-    ``is_hopeless``: it has heard no leader for so long that the operations need not wait.
+    ``is_hopeless`` means that the node has been without a leader for so long that the operations should not wait.
     """
 
     leader: int | None
@@ -83,7 +89,7 @@ def read_forward(payload: bytes) -> Asked:
     """Decode a FORWARD's payload.
 
     Raises:
-        PeerProtocolError: it is none.
+        PeerProtocolError: The payload is malformed.
     """
     items = _decoded(payload)
     if [*map(type, items)] != _FORWARD_TYPES:
@@ -96,7 +102,7 @@ def read_forward(payload: bytes) -> Asked:
 
 
 def pack_answer(answers: Sequence[Answer] | Moved, term: int, flags: int) -> tuple[int, bytes]:
-    """Return flags and payload of the answer to a FORWARD with ``flags``; ``term`` is that of the answering leader."""
+    """Return the flags and payload of the response to a FORWARD with ``flags``. ``term`` is the leader's term."""
     if isinstance(answers, Moved):
         return 0, dumps({"_": [*answers]})
     first = answers[0]
@@ -107,10 +113,10 @@ def pack_answer(answers: Sequence[Answer] | Moved, term: int, flags: int) -> tup
 
 
 def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | Moved:
-    """Decode the answer to a FORWARD of ``count`` operations: one for each, and the leader's term.
+    """Decode the response to a FORWARD of ``count`` operations into one result each and the leader's term.
 
     Raises:
-        PeerProtocolError: it is none.
+        PeerProtocolError: The payload is malformed.
     """
     if flags & SHORT and len(payload) == _SHORT_ANSWER.size:
         revision, term = _SHORT_ANSWER.unpack(payload)
@@ -138,7 +144,7 @@ def _answer(item: object) -> Answer:
 
 
 def _decoded(payload: bytes) -> list[object]:
-    """Decode a list, which travels in a map: the codec takes nothing else."""
+    """Decode a list. It is wrapped in a map, because the codec accepts only maps."""
     try:
         found = decode_map(payload).get("_")
     except CborError as error:

@@ -1,4 +1,4 @@
-"""The CP mode on one node: a majority of a partition's members answers, the others refuse reads and writes."""
+"""The CP mode on one node. Reads and writes are rejected unless a majority of their Raft group is reachable."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _SWEEP_SECONDS = 0.05
 
 
 class CpMode(Mode):
-    """One node's CP machine; see :class:`kvbus.ports.mode.Mode`."""
+    """The state machine of the CP mode on one node. See :class:`kvbus.ports.mode.Mode`."""
 
     def __init__(self, context: ModeContext) -> None:
         self._context = context
@@ -69,9 +69,9 @@ class CpMode(Mode):
         self._gathering = Gathering()
         self._output = Output()
         self._forwards = ForwardFilter(_BATCH_BITS)
-        # Answers for peers to which the link is down, and until when they are of use.
+        # Responses to peers whose link is down, each with the time at which it expires.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
-        # When requests that are open are looked through next.
+        # The time of the next sweep of in-flight requests for timeouts and retries.
         self._sweep_at: float | None = None
         self._stop_by: float | None = None
         self._leading = 0
@@ -82,7 +82,7 @@ class CpMode(Mode):
         return _TOKEN
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Take what arrived, in one turn; put every effect into ``out``."""
+        """Process one tick's input and add all resulting effects to ``out``."""
         now, output = tick.now, self._output
         if self._sweep_at is None:
             self._replicas.begin(now, output)
@@ -121,18 +121,19 @@ class CpMode(Mode):
             out.wake(self._sweep_at)
 
     def jobs(self) -> Mapping[str, float]:
-        """Return the job that gives a node the time that nothing else has stepped yet."""
+        """Return a periodic job, which ensures that a node without any other input still receives a tick."""
         return {_TIME_JOB: 5.0}
 
     def pending(self) -> int:
         """Return the number of client operations in flight.
 
-        A node that stops has its leaderships to hand over, too, and other nodes to answer.
+        While the node shuts down, the count includes the groups that it still leads and the requests forwarded by
+        peers.
         """
         return self._calls.pending + (self._leading + len(self._requests.open) if self._stop_by is not None else 0)
 
     def leaders(self) -> Mapping[int, NodeIndex]:
-        """Return who leads which partition, as far as this node knows."""
+        """Return the leader of each partition whose leader this node knows."""
         return self._replicas.leaders()
 
     def replica_states(self) -> Mapping[int, ReplicaState]:
@@ -152,7 +153,7 @@ class CpMode(Mode):
         return states
 
     def open(self, keyspace: Keyspace) -> None:
-        """Serve one more keyspace; its data lie in the groups that there are."""
+        """Start serving another keyspace. Its data is stored in the existing Raft groups."""
         if keyspace.name not in self._keyspaces:
             self._replicas.snapshots.open(keyspace)
         self._keyspaces[keyspace.name] = keyspace
@@ -164,15 +165,15 @@ class CpMode(Mode):
         return True
 
     def has_copied(self, partition: int) -> bool:
-        """Say whether this node has copied a partition that it is to own."""
+        """Return whether this node has copied a partition that it is about to own."""
         return self._replicas.moving.has_copied(partition)
 
     def has_taken(self, partition: int) -> bool:
-        """Say whether this node has all that a partition's last owner had."""
+        """Return whether this node has received all data from a partition's previous owner."""
         return self._replicas.moving.has_taken(partition)
 
     def holds_nothing(self) -> bool:
-        """Say whether all that this node had is at the owners."""
+        """Return whether this node has handed all its data over to the current owners."""
         return self._replicas.moving.holds_nothing()
 
     def status(self) -> dict[str, int]:
@@ -189,18 +190,18 @@ class CpMode(Mode):
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """This node's replicas, by their groups' numbers."""
+        """This node's replicas, by group number."""
         return self._replicas.groups
 
     def _follow_links(self, tick: Tick, out: Effects) -> None:
         if lost := [peer for peer, is_up in tick.links if not is_up]:
-            # They may come back with another version.
+            # The peers may reconnect with a different version of kvbus.
             self._reads.able &= ~mask_of(lost)
             self._requests.links_lost(lost, tick.now, self._output, out)
         self._send_unsent(tick.now, out)
 
     def _finish(self, now: float, out: Effects) -> None:
-        """Do what the groups want until nothing is left: applying answers writes, and a read may follow another one."""
+        """Process the groups' output until none is left. Applying entries completes writes and can unblock reads."""
         output, requests = self._output, self._requests
         if self._reads.confirmed:
             self._reads.finish(now, output, out)
@@ -233,7 +234,7 @@ class CpMode(Mode):
         elif head.kind == frames.FORWARD_ANSWER:
             self._requests.answered(peer, head, frame[HEAD_BYTES:], now, self._output, out)
         elif head.kind == frames.SNAPSHOT and head.epoch < self._context.topology.epoch:
-            # Its sender may not know of a keyspace yet, and would leave its records out.
+            # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
             return
         elif head.kind == frames.SNAPSHOT:
             self._replicas.snapshots.take(peer, head.space, frame[HEAD_BYTES:], self._output, out)
@@ -254,7 +255,7 @@ class CpMode(Mode):
         if not self._forwards.accept(peer, head.batch):
             return
         if asked.group not in self._replicas.groups:
-            # It has moved, and the sender is about to hear where.
+            # The replica has moved, and the sender will soon learn the new topology.
             self._answer_peer(peer, head, Moved(None, False), 0, now, out)
             return
         reply = partial(self._answer_peer, peer, head)
@@ -278,7 +279,7 @@ class CpMode(Mode):
         if self._context.links.reachable() >> peer & 1:
             out.send_peer(peer, frame)
             return
-        # What was asked came over the peer's own link, which may be back before this one.
+        # The request arrived on the peer's outgoing link, which may have recovered before this node's link.
         while self._unsent and self._unsent[0][0] < now:
             self._unsent.popleft()
         self._unsent.append((now + _UNSENT_SECONDS, peer, frame))
@@ -307,7 +308,7 @@ class CpMode(Mode):
             self._pass_on(columns, now, now, out)
 
     def _begin_gathered(self, now: float, out: Effects) -> bool:
-        """Pass on the puts that have waited for others, if their turn has come; say whether it has."""
+        """Dispatch the batched puts if they are due, and return whether any were dispatched."""
         found = self._gathering.take(self._calls.putting, now)
         for columns in found:
             self._calls.putting += len(columns.keys)
@@ -315,7 +316,10 @@ class CpMode(Mode):
         return bool(found)
 
     def _pass_on(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
-        """Have operations that came at ``begun`` done by their groups' leaders, unless any replica will do."""
+        """Dispatch operations that arrived at ``begun`` to their leaders.
+
+        Stale reads are served locally if possible.
+        """
         locator, group_of = self._locators[columns.keyspace], self._context.topology.raft_group_of
         for part, asked in parts(columns, locator, group_of, self._context.limits):
             reply = partial(self._calls.answer, part, asked.group, begun)
@@ -326,7 +330,7 @@ class CpMode(Mode):
                 reply(answers, 0, now, out)
 
     def _read_own(self, asked: Asked, now: float, out: Effects) -> list[Answer] | None:
-        """Answer a stale read from this node's data, if it takes part in the group and can read them."""
+        """Serve a stale read from the local replica. Return None if that replica is not a voter or is unreadable."""
         group = self._replicas.serving(asked.group)
         if group is None or not self._replicas.is_voter(asked.group):
             return None

@@ -1,4 +1,4 @@
-"""What the registry loads of the CP mode."""
+"""The plug-in that registers the CP mode."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class CpPlugin:
 
     @property
     def name(self) -> str:
-        """The word that a keyspace's ``mode`` setting uses."""
+        """The value of a keyspace's ``mode`` setting that selects this mode."""
         return MODE
 
     @property
@@ -25,9 +25,9 @@ class CpPlugin:
 
     @property
     def operations(self) -> Mapping[str, frozenset[str]]:
-        """The request kinds this mode serves, each with the optional request fields that it has there."""
+        """The request kinds that this mode serves, each with the optional request fields that it supports."""
         return OPERATIONS
 
     def create(self, context: ModeContext) -> CpMode:
-        """Build the mode's machine and recover its state from the engine."""
+        """Create the mode's state machine and recover its state from the engine."""
         return CpMode(context)

@@ -1,8 +1,8 @@
 """Repair of CP replicas with corrupt tables: the replica is discarded, and the leader rebuilds it.
 
-1. A read that meets corruption makes its Raft group a suspect. A scan of the group's data confirms or clears that.
-2. A corrupt leader hands over its leadership. A corrupt follower sends the leader REBUILD_REQUEST every second.
-3. The leader scans its own data. It sends REBUILD_GRANT if they are intact and all other members are up-to-date voters.
+1. A read that encounters corruption marks its Raft group as suspect. A scan of the group's data checks the suspicion.
+2. A corrupt leader transfers its leadership. A corrupt follower sends the leader REBUILD_REQUEST every second.
+3. The leader scans its own data. It sends REBUILD_GRANT if that is intact and all other members are up-to-date voters.
 4. The follower becomes a learner and drops its data. Raft then sends it the log or a snapshot.
 
 Invariant: a replica is discarded only when an intact one exists, and only one replica of a group at a time. If all
@@ -29,7 +29,7 @@ from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 
 _SCANNED_RECORDS = 512
-"""How many records one turn reads; that takes about two milliseconds."""
+"""The number of records scanned in one step, which takes about two milliseconds."""
 _RETRY_SECONDS = 1.0
 _GRANT_SECONDS = 5.0
 """How long a follower may act on a grant. The leader waits twice as long before it gives another follower one."""
@@ -39,7 +39,7 @@ _REMEMBER_SECONDS = 30.0
 
 @dataclass(slots=True)
 class _Health:
-    """What this node knows about the replicas of one group. Times are in monotonic seconds."""
+    """The known health of one group's replicas. Times are in monotonic seconds."""
 
     is_corrupt: bool = False
     intact_at: float = -inf
@@ -53,7 +53,7 @@ class _Health:
 
 
 class CorruptReplicas:
-    """Finds and repairs the corrupt ones among ``groups``; ``heads`` returns the key prefixes of a group's records."""
+    """Finds and repairs the corrupt replicas in ``groups``. ``heads`` returns a group's key prefixes."""
 
     def __init__(
         self, context: ModeContext, groups: Mapping[int, Group], heads: Callable[[int], Sequence[bytes]]
@@ -70,15 +70,15 @@ class CorruptReplicas:
         return bool(self._scans)
 
     def suspect(self, number: int) -> None:
-        """Schedule a scan of a group in which a read may have met corruption."""
+        """Schedule a scan of a group in which a read may have encountered corruption."""
         if not self._health.setdefault(number, _Health()).is_corrupt and number not in self._scans:
             self._health[number].intact_at = -inf
             self._scans[number] = list(self._heads(number))
 
     def poll(self, now: float, output: Output, out: Effects) -> list[int]:
-        """Do one turn of scanning and repair, and return the groups whose replicas it has discarded."""
+        """Perform one step of scanning and repair, and return the groups whose replicas were discarded."""
         for number, replica in self._groups.items():
-            # A snapshot cannot be installed over corrupt data, which therefore may be why it is unfinished.
+            # A snapshot cannot be installed over corrupt data, so an unfinished snapshot may indicate corruption.
             if not replica.log.is_whole and now >= self._health.get(number, _Health()).intact_at + _REMEMBER_SECONDS:
                 self.suspect(number)
         if self._scans:
@@ -134,7 +134,7 @@ class CorruptReplicas:
             if group.leader is not None:
                 self._send(group.leader, frames.REBUILD_REQUEST, group, out)
             return
-        # Corrupt followers need a moment to report to a new leader. Without it they would pass the leadership around.
+        # Give corrupt followers time to report to a new leader, or the leadership would circulate among them.
         if now < group.lead.since + 2 * _RETRY_SECONDS:
             return
         responsive = self._links.responsive(now)
@@ -167,7 +167,7 @@ class CorruptReplicas:
         out.commit = True
         try:
             log.lose_votes()
-            # An unfinished snapshot marks the data as incomplete, also for a restart in the middle of the drops.
+            # An unfinished snapshot marks the data as incomplete, even if the node restarts between the drops.
             log.begin_snapshot(log.last, log.term_at(log.last))
             for head in self._heads(group.number):
                 engine.drop_range(head, after_partition(head))

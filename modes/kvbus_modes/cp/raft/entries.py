@@ -1,17 +1,19 @@
-"""Log entries of the CP mode: what they change, and what a key's record is.
+"""The formats of the CP mode's log entries and records, and the logic that applies entries.
 
-An entry is empty (a new leader's first one) or ``2 | time | expiry | keys | values | expected revisions``: two u64 (ms
-since 1970), and three columns of :mod:`kvbus.core.columns`. An absent value is a delete, an absent revision means
-"whatever is there", expiry 0 that the values live on. Version 1 has no times.
+A new leader's first entry is empty. Every other entry is ``2 | time | expiry | keys | values | expected revisions``.
+The times are u64 (ms since 1970), and the other three fields are columns of :mod:`kvbus.core.columns`. An absent value
+is a delete, and an absent revision makes the write unconditional. An expiry of 0 means that the values never expire.
+Version 1 of the format has no times.
 
-A record is the revision (u64, little-endian), which is the index of the entry that wrote it, and the value. Where the
-revision's top bit is set, the time at which the value expires (u64) comes between them. A deleted key has no record.
+A record consists of the revision (u64, little-endian) and the value. The revision is the index of the entry that wrote
+the record. If the revision's top bit is set, the expiry time (u64) precedes the value. A deleted key has no record.
 
 Applying a delete takes two log records: the first stores an empty record, and the second purges it. A power cut between
 them leaves the empty record behind, so every reader treats an empty record as an absent key.
 
-Applying reads no clock: for an entry those records have expired that had when its leader wrote it. Before anybody is
-told that a record has expired an entry removes it, so that it does not come back under a leader whose clock is slow.
+Applying an entry does not read the clock. Expiry is checked against the time that the leader wrote into the entry. An
+expired record is removed by an entry before it is reported as absent, so that it cannot reappear under a leader whose
+clock is behind.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
 
 Outcome: TypeAlias = int | ClientError
-"""What a write comes to: its revision, or why nothing was written."""
+"""The result of a write: its revision, or the error that prevented it."""
 
 
 class Change(NamedTuple):
@@ -46,20 +48,19 @@ class Change(NamedTuple):
 
     @property
     def is_blind(self) -> bool:
-        """Whether it writes whatever is there."""
+        """Whether all writes are unconditional."""
         return self.expected.count(None) == len(self.expected)
 
     def encode(self) -> bytes:
-        """Return the entry's bytes."""
         head = _HEAD.pack(_VERSION, self.time_ms, self.expires_at_ms)
         return head + pack_full_column(self.keys) + pack_column(self.values) + pack_column(self.expected)
 
 
 def decode(entry: bytes) -> Change:
-    """Return what an entry changes.
+    """Decode a log entry.
 
     Raises:
-        ValueError: it is none that this version knows.
+        ValueError: The entry has an unknown format version.
     """
     if not entry:
         return Change((), (), ())
@@ -74,7 +75,7 @@ def decode(entry: bytes) -> Change:
 
 
 def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
-    """Return a record's revision and values; 0 and none for a key that is absent or has expired."""
+    """Return a record's revision and values, or ``(0, [])`` if the key is absent or has expired."""
     if not record:
         return 0, []
     (revision,) = _REVISION.unpack_from(record)
@@ -86,7 +87,7 @@ def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
 
 
 def expiry_of(record: bytes) -> int:
-    """Return when a record expires (ms since 1970), 0 where it does not."""
+    """Return a record's expiry time (ms since 1970), or 0 if it never expires."""
     expires = record and record[REVISION_BYTES - 1] & 0x80
     return _REVISION.unpack_from(record, REVISION_BYTES)[0] if expires else 0
 
@@ -98,9 +99,9 @@ def _record(index: int, value: bytes, expires_at_ms: int) -> bytes:
 
 
 def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
-    """Return an entry that removes the expired and the empty records at ``keys``, and nothing else.
+    """Return an entry that removes only the expired and the empty records at ``keys``.
 
-    Nothing has the expected revision, so what is there stays unless its time is up.
+    No record can have the expected revision, so live records are unaffected.
     """
     return Change(keys, [None] * len(keys), [_REVISION.pack(_EXPIRES)] * len(keys), wall_ms).encode()
 
@@ -111,7 +112,7 @@ def deletion(keys: Sequence[bytes], wall_ms: int) -> bytes:
 
 
 class Applied(NamedTuple):
-    """What some entries come to: the records to store, each entry's outcomes, and when the first record expires."""
+    """The result of applying entries: the records to store, each entry's outcomes, and the earliest expiry time."""
 
     records: dict[bytes, bytes]
     outcomes: list[list[Outcome]]
@@ -119,12 +120,12 @@ class Applied(NamedTuple):
 
     @property
     def removed(self) -> list[bytes]:
-        """The keys that are not there afterwards."""
+        """The keys that the entries remove."""
         return [key for key, record in self.records.items() if not record]
 
 
 def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]], Sequence[bytes | None]]) -> Applied:
-    """Work out what ``entries`` do, of which the first has the index ``first``; ``find`` returns present records."""
+    """Compute the effects of ``entries``, which start at index ``first``. ``find`` looks up the current records."""
     changes = [decode(entry) for entry in entries]
     guarded = [change for change in changes if not change.is_blind]
     present = _expected_records(guarded, find) if guarded else {}
@@ -159,7 +160,7 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
 def _expected_records(
     changes: Sequence[Change], find: Callable[[Sequence[bytes]], Sequence[bytes | None]]
 ) -> dict[bytes, bytes | None]:
-    """Return what is there now at the keys of which ``changes`` expect a revision."""
+    """Return the current records of the keys that ``changes`` write conditionally."""
     pairs = [pair for change in changes for pair in zip(change.keys, change.expected, strict=True)]
     names = sorted({key for key, expected in pairs if expected})
     return dict(zip(names, find(names), strict=True))

@@ -1,4 +1,4 @@
-"""Removal of expired records that nobody asks for: their group's leader looks for them, a few records at a time."""
+"""Background removal of expired records. Each group's leader scans for them in small batches."""
 
 from __future__ import annotations
 
@@ -12,34 +12,37 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.cp.raft.entries import expiry_of
 
 _RECORDS = 200
-"""Read in one turn."""
+"""The number of records scanned in one step."""
 
 
 class Expiry:
-    """``heads`` returns the key prefixes of a group's records; ``on_corrupt`` receives a group that is unreadable."""
+    """Scans for expired records.
+
+    ``heads`` returns a group's key prefixes. ``on_corrupt`` is called with a group whose data is unreadable.
+    """
 
     def __init__(
         self, engine: Engine, heads: Callable[[int], Sequence[bytes]], on_corrupt: Callable[[int], object]
     ) -> None:
         self._engine, self._heads, self._on_corrupt = engine, heads, on_corrupt
-        # When the next record of a group that is led here expires (ms since 1970); absent: not looked at yet.
+        # The next expiry time (ms since 1970) in each group that this node leads. Unscanned groups are absent.
         self._next: dict[int, float] = {}
-        # What is being looked through: the group, and where in each keyspace to go on.
+        # The group being scanned, and the key at which the scan continues in each remaining range.
         self._group = 0
         self._starts: list[bytes] = []
 
     @property
     def is_looking(self) -> bool:
-        """Whether a look has more records to go through."""
+        """Whether a scan is in progress."""
         return bool(self._starts)
 
     def note(self, group: int, expires_at_ms: float) -> None:
-        """Take note of a record that expires."""
+        """Record that a group contains a record with this expiry time."""
         if group in self._next:
             self._next[group] = min(self._next[group], expires_at_ms)
 
     def look(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
-        """Go on through the groups in ``led`` that may have expired records; return one of them, and its keys."""
+        """Continue scanning the groups in ``led`` that may have expired records. Return a group and keys to remove."""
         self._next = {each: self._next[each] for each in led if each in self._next}
         if not self._starts or self._group not in self._next:
             due = next((each for each in led if self._next.get(each, 0) <= wall_ms), None)
@@ -54,7 +57,7 @@ class Expiry:
             # The receipts of increments follow the user keys, and must outlive the TTL of their counters.
             records = list(islice(self._engine.scan(start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
-            # What has expired there is left to the next leader.
+            # The next leader will remove the expired records in this range.
             self._on_corrupt(group)
             records = []
         for key, record in records:
@@ -62,7 +65,7 @@ class Expiry:
                 # A power cut has interrupted a delete.
                 found.append(key)
             elif expiry := expiry_of(record):
-                # Of those that have expired, too: the next look tells whether they are gone.
+                # Expired records are noted too, so that the next scan verifies their removal.
                 self.note(group, expiry)
                 if expiry <= wall_ms:
                     found.append(key)

@@ -1,4 +1,4 @@
-"""Who leads: a node hands leaderships on that it is no good for, and back to those whose turn it is."""
+"""Leader transfer, both away from a node that cannot serve and back to each group's preferred leader."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from kvbus.ports.mode import ModeContext
 _RETURN_SECONDS = 5.0
 _SECOND_RETURN_SECONDS = 60.0
 _KEPT_SECONDS = 2.0
-"""A new leadership is not given back for so long: its first owner may have handed it over in order to stop."""
+"""How long a new leader waits before it returns the leadership. The previous leader may be shutting down."""
 
 
 class Leaderships:
-    """Those of this node among ``groups``, all that it takes part in."""
+    """Transfers the leadership of the groups in ``groups`` that this node leads."""
 
     def __init__(self, context: ModeContext, groups: Mapping[int, Group]) -> None:
         self._me, self._links = context.me, context.links
         self._topology = context.topology
         self._groups = groups
         self._return_at = 0.0
-        # In which term and when this node last handed a group's leadership on, as its disk was no good for it.
+        # For each group, the term and time of the last leader transfer caused by a problem with this node's disk.
         self._gave_way: dict[int, tuple[int, float]] = {}
         self._gave_back: dict[int, float] = {}
 
     @property
     def is_witness(self) -> bool:
-        """Whether this node votes without data. It leads only to bring the others entries that they lack."""
+        """Whether this node votes but stores no data. A witness leads only to send others the entries they lack."""
         return bool(self._topology.witnesses >> self._me & 1)
 
     def give_way(self, number: int, now: float, output: Output) -> bool:
-        """Hand a leadership that this node's disk is no good for to another member; say whether that was tried now."""
+        """Transfer the leadership of a group that this node cannot serve, and return whether a transfer started."""
         group = self._groups[number]
-        # The next leader may give it back soon, in another term.
+        # The next leader may soon return the leadership, in a later term.
         term, tried_at = self._gave_way.get(number, (0, -inf))
         if group.lead is None or (group.log.term == term and now < tried_at + _RETURN_SECONDS):
             return False
@@ -46,9 +46,9 @@ class Leaderships:
         return True
 
     def give_back(self, now: float, output: Output) -> None:
-        """Hand leaderships to the groups' first owners, where these are up and have everything.
+        """Return each leadership to the group's preferred leader, if that node is responsive and up to date.
 
-        A witness has led to bring them what they lacked, and cannot serve.
+        A witness transfers all its leaderships, because it leads only to replicate missing entries and cannot serve.
         """
         if self.is_witness:
             self.hand_over_all(now, output)
@@ -61,20 +61,20 @@ class Leaderships:
             is_settled = group.lead is not None and now >= group.lead.since + _KEPT_SECONDS
             is_away = is_settled and first != self._me and responsive >> first & 1
             is_away = is_away and first in self._topology.state.goal[number]
-            # Another leader would start the snapshot again, and may be the one whose data are corrupt.
+            # A new leader would restart the snapshot, and its own data may be corrupt.
             is_away = is_away and not group.is_rebuilding(responsive)
-            # One that did not take it, or did not keep it, must not cost a pause again and again.
+            # Each transfer causes a pause, so wait before retrying a node that did not take or keep the leadership.
             is_due = now >= self._gave_back.get(number, -inf) + _SECOND_RETURN_SECONDS
             if is_away and is_due and group.hand_over(first, now, output):
                 self._gave_back[number] = now
 
     def _first(self, number: int, responsive: int) -> NodeIndex:
-        """Return who is to lead a group: its first owner, or while that is away the next one in ``leader_dc``."""
+        """Return a group's preferred leader: its first responsive owner in ``leader_dc``, or else its first owner."""
         owners, members, dc = self._topology.raft_owners[number], self._topology.members, self._topology.leader_dc
         return next((owner for owner in owners if responsive >> owner & 1 and members[owner].dc == dc), owners[0])
 
     def hand_over_all(self, now: float, output: Output) -> int:
-        """Have other members lead in this node's place; return how many groups it still leads."""
+        """Start transferring all leaderships to other members, and return how many groups this node still leads."""
         leading = 0
         for number, group in self._groups.items():
             if group.lead is not None:
@@ -83,6 +83,6 @@ class Leaderships:
         return leading
 
     def _others(self, number: int, now: float) -> list[NodeIndex]:
-        """Return the others that can lead a group, those first that are to."""
+        """Return the other responsive members that can lead a group, in order of preference."""
         responsive = self._links.responsive(now) & ~(1 << self._me)
         return [owner for owner in self._topology.raft_owners[number] if responsive >> owner & 1]

@@ -1,4 +1,4 @@
-"""How much of the Raft logs a node keeps for members that lack entries: they share one budget of memory."""
+"""Raft log retention. The entries that a node keeps for lagging members share one memory budget."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from kvbus.consensus.log import GroupLog
 from kvbus.errors import ReadOnly
 
 _MOST_BYTES = 24 << 20
-"""Of all groups' entries together."""
+"""The budget for the entries of all groups together."""
 _MOST_PINNED_BYTES = 256 << 20
-"""Of the logs that hold the writes made during a snapshot transfer, together."""
+"""The combined budget for logs that retain the writes made during a snapshot transfer."""
 
 
 def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
-    """Halve the largest logs until all of them fit; a replica that lacks trimmed entries gets a snapshot.
+    """Halve the largest logs until all of them fit the budget, and return whether they do.
 
-    Entries that a transfer has pinned may exceed the budget, and they leave the other groups at least half of it.
-    Return whether the logs fit: entries that this node has not applied stay.
+    A replica that needs trimmed entries receives a snapshot instead. Entries that this node has not applied are never
+    trimmed. Entries pinned by a transfer may exceed the budget, but the other groups always keep at least half of it.
     """
     pinned: list[GroupLog] = []
     others: list[GroupLog] = []
@@ -36,7 +36,7 @@ def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog
         if excess_bytes <= 0:
             break
         before_bytes = log.size_bytes
-        # A full disk has no room for the note, nor for more entries.
+        # A full disk cannot record the truncation, but it cannot accept more entries either.
         with suppress(ReadOnly):
             log.halve(limit(log))
         excess_bytes -= before_bytes - log.size_bytes

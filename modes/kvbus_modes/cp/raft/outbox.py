@@ -1,4 +1,4 @@
-"""What Raft groups say, as frames: each leaves when what it speaks of is durable, and heartbeats share theirs."""
+"""Encodes and sends Raft messages. The heartbeats of all groups to one peer share a frame."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvbus_modes.cp.raft.snapshots import send_if_durable
 
 
 class Outbox:
-    """``waiters`` holds the frames that wait for the disk."""
+    """Sends each message once the state that it reports is durable. ``waiters`` holds the frames that wait."""
 
     def __init__(self, engine: Engine, topology: Topology) -> None:
         self._engine, self._topology = engine, topology
@@ -36,7 +36,7 @@ class Outbox:
             elif type(message) is HeartbeatAnswer:
                 answers.setdefault((peer, max(after, durable)), []).append((group, message))
             else:
-                # All followers that keep up get the same.
+                # All up-to-date followers receive the same message, so it is encoded only once.
                 if message is not packed:
                     packed, frame = message, self._head(frames.RAFT, group) + pack_message(message)
                 self._send(peer, frame, after, durable, out)

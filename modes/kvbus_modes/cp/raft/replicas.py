@@ -1,4 +1,4 @@
-"""This node's replicas: Raft groups that are stepped, applied and heard together."""
+"""This node's Raft replicas. This module delivers their messages, drives their timers and applies their entries."""
 
 from __future__ import annotations
 
@@ -36,18 +36,21 @@ from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES, Receipts
 
 TIMING = Timing()
 _LOSS_BITS = 16
-"""Of a learner's number: how often it has lost its votes since the node started."""
+"""The low bits of a learner's number, which count how often it has lost its votes since the node started."""
 _CHORES_SECONDS = 0.03
 _TOGETHER_BYTES = 32 << 10
-"""So much is applied at once; less waits for the next look at the groups, unless a client waits for it."""
+"""Entries are applied immediately once they reach this size.
+
+Fewer wait for the next poll, unless a client is waiting.
+"""
 OnCommitted = Callable[[Group, float, Effects], bool]
-"""Told of a group that is led here and has entries to apply; says whether writes wait for that."""
+"""Called when a group that this node leads has entries to apply. Returns whether any write is waiting for them."""
 OnApplied = Callable[[Group, int, Sequence[list[Outcome]], float, Effects], None]
-"""Told of applied entries: the first one's index, what came of each, and the time."""
+"""Called after entries are applied, with the index of the first entry, the outcomes of each entry, and the time."""
 
 
 class Replicas:
-    """All groups that this node is a member of, by number: that of their first partition."""
+    """All Raft groups that this node is a member of. A group's number is that of its first partition."""
 
     def __init__(self, context: ModeContext, on_committed: OnCommitted, on_applied: OnApplied) -> None:
         self._me = context.me
@@ -57,9 +60,9 @@ class Replicas:
         self._outbox = Outbox(context.engine, context.topology)
         log = context.engine.raft_log
         self._log = log
-        # The replicas that may have forgotten what they have promised, and of which the log is yet to say so.
+        # The replicas that may have lost votes and whose log does not record this yet.
         self._forgetful: dict[int, None] = {}
-        # From when on the log says it of all of them.
+        # The LSN at which the log records the lost votes of all those replicas.
         self._noted: Lsn | None = None
         self._context = context
         self.groups: dict[int, Group] = {}
@@ -68,32 +71,32 @@ class Replicas:
         self.snapshots = Snapshots(context.engine, self.groups, spaces, context.topology, context.changes)
         self._start = context.incarnation << _LOSS_BITS
         self.moving = Moving(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
-        # Those whose writes are not all durable yet.
+        # The groups with writes that are not durable yet.
         self._unsynced: dict[int, None] = {}
-        # When the groups are next given the time: all at once, so that heartbeats to one peer share a frame.
+        # The time of the next poll. All groups are polled together, so that heartbeats to one peer share a frame.
         self.look_at = self._looked_at = 0.0
-        # When that may be at the earliest; most have nothing to do for longer.
+        # The earliest possible time of the next poll. Idle groups are polled less often.
         self._soon = 0.0
-        # When moves and the removal of what has expired go on; while there are none, with the next look.
+        # The next time to run background work, such as moves and expiry. If it is infinite, the next poll runs it.
         self.chores_at, self._is_moves_turn = inf, False
         self.wall_ms = 0
         self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.heads)
         self._expiry = Expiry(context.engine, self.snapshots.heads, self.corrupt.suspect)
         self._receipts = Receipts(context.engine, self.snapshots.heads)
-        # Those whose committed entries this node cannot apply.
+        # The groups whose committed entries this node cannot apply.
         self._held_up: dict[int, None] = {}
-        # Whether all logs together are small enough for more of what cannot be applied.
+        # Whether the logs are within their budget, so that they can accept more entries that cannot be applied.
         self._has_room = True
 
     def begin(self, now: float, output: Output) -> None:
-        """Start all replicas; their first elections are counted from now on."""
+        """Start all replicas and their election timers."""
         is_forgetful = self._log.lost_votes or self._context.is_filling or self._context.is_copy
         self.moving.follow(now, output, is_forgetful=is_forgetful)
         if is_forgetful:
             self._forgetful = dict.fromkeys(self.moving.with_votes())
 
     def _new_group(self, number: int, members: Sequence[NodeIndex], place: int, now: float) -> Group:
-        """Take up a replica from the log."""
+        """Start a replica from its log."""
         group = self.groups[number] = Group(
             number,
             self._me,
@@ -113,7 +116,7 @@ class Replicas:
         return GroupLog(self._log, number, self._start, place)
 
     def take(self, tick: Tick, output: Output, out: Effects) -> None:
-        """Take what the disk, the links and the time have brought."""
+        """Process a tick's disk events, link changes and timers."""
         self.wall_ms = tick.wall_ms
         if tick.persisted is not None or tick.append_failed:
             self._outbox.waiters.take(tick, out)
@@ -157,7 +160,7 @@ class Replicas:
             self._look_again(tick.now, due_at)
 
     def _do_chores(self, now: float, output: Output, out: Effects) -> None:
-        """Go on with what takes long: in short turns, and apart from the looks at the groups."""
+        """Run one short step of background work. This is scheduled separately from the polling of the groups."""
         are_both_due = self.moving.is_busy and self._expiry.is_looking
         self._is_moves_turn = not self._is_moves_turn
         if self._is_moves_turn or not are_both_due:
@@ -174,9 +177,10 @@ class Replicas:
         self.chores_at = min(self.chores_at, self.moving.taking.due_at())
 
     def _look_again(self, now: float, due_at: float) -> None:
-        """Choose the time of the next look; the groups have something to do at ``due_at``.
+        """Schedule the next poll. ``due_at`` is the time of the earliest timer of any group.
 
-        All nodes of a machine count the same periods, and would stand for election together: each has its own time.
+        Nodes on one machine share the period boundaries and would start their elections simultaneously. A timer
+        therefore fires at its own time and is not rounded to a boundary.
         """
         self._soon = next_period(now, TIMING.heartbeat)
         later = next_period(now, TIMING.quiet)
@@ -186,7 +190,7 @@ class Replicas:
             self.look_at = min(self.look_at, due_at)
 
     def _note_lost_votes(self) -> None:
-        """Have the log say which replicas are learners; where the disk is full, as soon as there is room."""
+        """Record in the log which replicas have become learners. On a full disk, later ticks retry."""
         if self._forgetful:
             self._forgetful = {each: None for each in self._forgetful if not self._loses_votes(each)}
             self._noted = None if self._forgetful else self.engine.applied_lsn
@@ -194,7 +198,7 @@ class Replicas:
             self._noted = None
 
     def _loses_votes(self, number: int) -> bool:
-        """Make a replica a learner; say whether the log has it: a full disk takes no note."""
+        """Demote a replica to a learner. Return False if a full disk prevented the log from recording it."""
         try:
             if (group := self.moving.with_votes().get(number)) is not None:
                 group.log.lose_votes()
@@ -203,10 +207,10 @@ class Replicas:
         return True
 
     def heard(self, peer: NodeIndex, head: Head, frame: bytes, now: float, output: Output) -> None:
-        """Take a peer's frame about one group or many.
+        """Handle a peer's Raft frame, which concerns one group or several.
 
-        Passed over is a group that is not here, and what is said by nobody who has a place in it, or under a topology
-        that this node does not have yet, or that lost replicas have ended.
+        A message is ignored if this node has no replica of the group, or if the sender is not a member of the group. It
+        is also ignored if its topology is newer than this node's, or has been invalidated by the loss of replicas.
         """
         payload, topology = frame[HEAD_BYTES:], self._context.topology
         if not topology.state.least <= head.epoch <= topology.epoch:
@@ -229,9 +233,9 @@ class Replicas:
                 group.step(peer, message, now, output)
 
     def _has_place(self, peer: NodeIndex, number: int, epoch: int) -> bool:
-        """Say whether ``peer`` has a place in the group, and knew so under its topology ``epoch``.
+        """Return whether ``peer`` is a member of the group and knew that in its topology ``epoch``.
 
-        One that had it before, too, and missed that another node was in it meanwhile, knows only what is old.
+        A returning member that missed its own replacement by another node has only obsolete state.
         """
         topology = self._context.topology
         if number >= topology.partitions or peer not in topology.raft_voters[number]:
@@ -240,7 +244,7 @@ class Replicas:
         return move is None or move.taker != peer or epoch >= move.epoch
 
     def _takes(self, group: Group, message: Append) -> bool:
-        """Say whether there is room for a leader's entries."""
+        """Prepare for a leader's entries, and return whether the replica can accept them."""
         if group.number in self._held_up and not self._has_room:
             return False
         if not message.previous_index:
@@ -256,9 +260,10 @@ class Replicas:
         return True
 
     def perform(self, output: Output, now: float, out: Effects) -> None:
-        """Apply what is due, then send what the groups have to say.
+        """Apply the entries that are due, and then send the groups' messages.
 
-        Many entries at once cost little more than one, and share a sync. Clients that watch keys here wait for each.
+        Entries are applied in batches, because a batch costs little more than one entry and shares an fsync. While
+        clients watch keys on this node, entries are applied immediately.
         """
         is_due = now == self._looked_at or self._context.changes.is_on
         while output.advanced:
@@ -266,7 +271,7 @@ class Replicas:
             for number in advanced:
                 if (group := self.groups.get(number)) is None:
                     continue
-                # An only replica goes on reading when its disk is full, and could not apply anything then.
+                # A sole replica applies immediately. It must serve reads on a full disk, when it could not apply.
                 is_awaited = group.lead is not None and (
                     not group.lead.followers or self._on_committed(group, now, out)
                 )
@@ -284,7 +289,7 @@ class Replicas:
             out.commit = True
 
     def apply(self, group: Group, now: float, output: Output, out: Effects) -> None:
-        """Do what has been committed, and tell of it."""
+        """Apply a group's committed entries and report their outcomes."""
         number, first = group.number, group.log.applied + 1
         if first > group.applicable:
             return
@@ -293,7 +298,7 @@ class Replicas:
         except (ReadOnly, CorruptionError) as error:
             if isinstance(error, CorruptionError):
                 self.corrupt.suspect(number)
-            # The group's next tick has it tried again.
+            # The group's next tick retries.
             self._held_up[number] = None
             self.leaderships.give_way(number, now, output)
             return
@@ -303,14 +308,14 @@ class Replicas:
         group.applied(output)
 
     def tick(self, number: int, now: float, output: Output) -> None:
-        """Have a group ask about new reads at once; with that it may append the entry that admits a learner."""
+        """Tick a group now, so that it confirms new reads. This may append the entry that promotes a learner."""
         group = self.groups[number]
         group.tick(now, output)
         if group.log.is_unsynced(self.engine.durable_lsn):
             self.changed(number)
 
     def changed(self, number: int) -> None:
-        """Take note that a group may have written to the log."""
+        """Record that a group may have written to the log."""
         self._unsynced[number] = None
         if self._soon < self.look_at:
             self.look_at = self._soon
@@ -320,12 +325,12 @@ class Replicas:
         return None if self._context.topology.witnesses >> self._me & 1 else self.groups.get(number)
 
     def is_voter(self, number: int) -> bool:
-        """Say whether this node has a replica of the group that has forgotten nothing."""
+        """Return whether this node has a replica of the group that has lost neither votes nor data."""
         group = self.groups.get(number)
         return group is not None and group.log.is_whole and not group.log.learner
 
     def learners(self) -> int:
-        """Return in how many groups this node lacks votes or data that it had."""
+        """Return the number of groups in which this node has lost votes or data."""
         return sum(not self.is_voter(number) for number in self.groups)
 
     def _remove_expired(self, now: float, output: Output) -> None:
@@ -338,7 +343,7 @@ class Replicas:
             number, keys = self._receipts.old(led, self.wall_ms)
             entry = deletion
         if keys:
-            # On a full disk they stay until the next look.
+            # On a full disk, the records remain until the next scan.
             with suppress(ReadOnly):
                 self.groups[number].propose([entry(keys, self.wall_ms)], output)
                 self.changed(number)
@@ -348,21 +353,21 @@ class Replicas:
         return sum(group.lead is not None for group in self.groups.values())
 
     def leaders(self) -> dict[int, NodeIndex]:
-        """Return who leads which partition, as far as this node knows."""
+        """Return the leader of each partition whose leader this node knows."""
         leaders = {number: group.leader for number, group in self.groups.items() if group.leader is not None}
         group_of = self._context.topology.raft_group_of
         return {partition: leaders[number] for partition, number in enumerate(group_of) if number in leaders}
 
     def leader_changes(self) -> int:
-        """Return how often this node has heard of a leader that it had not followed before."""
+        """Return the number of leader changes that this node has observed."""
         return sum(group.leader_changes for group in self.groups.values())
 
     def leaderless(self) -> int:
-        """Return of how many groups this node knows no leader."""
+        """Return the number of groups whose leader this node does not know."""
         return sum(group.leader is None for group in self.groups.values())
 
     def _store(self, number: int, log: GroupLog, last: int) -> Applied:
-        """Have the data hold what a log's entries do, up to ``last``."""
+        """Apply a log's entries up to index ``last`` to the storage engine."""
         first = log.applied + 1
         if self.leaderships.is_witness:
             self._log.apply(number, last, [], [])

@@ -1,9 +1,13 @@
-"""Snapshots: a group's CP records at one applied index, for a replica that lacks entries which are gone.
+"""Raft snapshots, which send a group's records at one applied index to a replica that needs trimmed entries.
 
-The leader reads them from the engine as of one moment and sends them in parts, each once the one before is durable.
-The replica begins by dropping what it has: its log then ends with the snapshot's last entry, of which the data are yet
-to come. Until they are whole it votes, but takes no entries, and neither stands nor serves; also after a restart. A
-snapshot of which it has the last entry takes nothing back: leaders send one again whose answer they missed.
+The leader reads the records from a point-in-time view of the engine and sends them in parts. It sends each part when
+the previous one is durable on the replica.
+
+The replica first drops its data, and its log then ends with the snapshot's last entry. Until all data has arrived, the
+replica votes, but it does not accept entries, start elections or serve requests. This also holds after a restart.
+
+A replica that already has a snapshot's last entry keeps its state, because a leader resends a snapshot if it missed the
+acknowledgement.
 """
 
 from __future__ import annotations
@@ -31,13 +35,13 @@ from kvbus_modes.cp import frames
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
 _BACKLOG_BYTES, _HURRIED_PARTS = 16 << 20, 8
-"""Once the log is this large, writes are gaining on the snapshot, and each part is that many times its usual size."""
+"""Once the log is this large, writes are outpacing the snapshot, and the size of each part grows by this factor."""
 _PATIENCE = 5.0
-"""Seconds for which a leader waits for an answer, or after a failure."""
+"""How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
 
 
 class Place(NamedTuple):
-    """Which part of which snapshot: the leader's term, the last entry in it, the part's number from 0."""
+    """Identifies a snapshot part by the leader's term, the snapshot's last index and the zero-based part number."""
 
     term: int
     last: int
@@ -49,7 +53,7 @@ _REST = Struct("<Q?")
 
 
 class Sending:
-    """A snapshot on its way to ``peer``."""
+    """A snapshot that is being sent to ``peer``."""
 
     def __init__(self, group: Group, peer: NodeIndex, snapshot: Snapshot, heads: Iterable[bytes]) -> None:
         self.group, self.peer, self._snapshot = group, peer, snapshot
@@ -61,10 +65,10 @@ class Sending:
         self.sent_at = 0.0
 
     def next_part(self, *, is_small: bool = False) -> bytes:
-        """Return the payload of what comes next; one that ``is_small`` takes each node about a millisecond.
+        """Return the payload of the next part. With ``is_small``, a part takes each node about a millisecond.
 
         Raises:
-            CorruptionError: the data are damaged there.
+            CorruptionError: The data for this part is corrupt.
         """
         keys: list[bytes] = []
         records: list[bytes] = []
@@ -87,12 +91,12 @@ class Sending:
         return lead.followers[self.peer].match >= self.place.last
 
     def close(self) -> None:
-        """Let go of the engine's files."""
+        """Release the engine's files."""
         self._snapshot.close()
 
 
 class Snapshots:
-    """What this node sends, one snapshot at a time, and what it receives."""
+    """Sends and receives this node's snapshots. Only one snapshot is sent at a time."""
 
     def __init__(
         self,
@@ -109,21 +113,21 @@ class Snapshots:
             self._heads.setdefault(number, []).extend(space.engine_head(partition) for space in spaces)
         self._sending: Sending | None = None
         self._rest_until = 0.0
-        # What is being received, by group: the last part that was stored.
+        # The last stored part of each snapshot that is being received, by group.
         self._stored: dict[int, Place] = {}
         self._waiters = CommitWaiters(engine)
-        # The groups in which reading a snapshot has met corruption, until the caller clears them.
+        # The groups in which reading a snapshot encountered corruption. The caller clears the entries.
         self.corrupt: dict[int, None] = {}
 
     def open(self, keyspace: Keyspace) -> None:
-        """Have snapshots hold one more keyspace's records."""
+        """Include another keyspace's records in snapshots."""
         for partition, number in enumerate(self._topology.raft_group_of):
             self._heads[number].append(keyspace.engine_head(partition))
 
     # ── the leader ──
 
     def send(self, lacking: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
-        """Begin with one of the followers that need a snapshot, unless another one is on its way."""
+        """Start sending a snapshot to one of the followers in ``lacking``, unless a snapshot is already in flight."""
         if self._sending is not None:
             if not self._sending.is_over() and now < self._sending.sent_at + _PATIENCE:
                 return
@@ -140,10 +144,10 @@ class Snapshots:
                 return
 
     def answered(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
-        """Send the next part.
+        """Handle the acknowledgement of a part, and send the next part.
 
         Raises:
-            PeerProtocolError: it is no answer to a part.
+            PeerProtocolError: The acknowledgement is malformed.
         """
         sending = self._sending
         if len(payload) != _PLACE.size:
@@ -179,10 +183,10 @@ class Snapshots:
     # ── the learner ──
 
     def take(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
-        """Store a part and say so; one that does not follow what is here is passed over, and the leader begins again.
+        """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
 
         Raises:
-            PeerProtocolError: it is no part of a snapshot.
+            PeerProtocolError: The part is malformed or contains keys of another group.
         """
         group = self._groups.get(number)
         place, index_term, is_last, keys, records = read_part(payload)
@@ -217,24 +221,24 @@ class Snapshots:
         out.commit = True
 
     def _accept(self, group: Group, peer: NodeIndex, place: Place, output: Output) -> None:
-        """Tell the leader that the log is the same as its own up to the snapshot's end; entries go on from there."""
+        """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
         group.commit = max(group.commit, place.last)
         accepted = AppendAnswer(place.term, place.last, True, learner=group.log.learner)
         after = max(group.log.state_lsn, group.log.append_lsn)
         output.messages.append(Outgoing(group.number, peer, accepted, after))
 
     def committed(self, tick: Tick, out: Effects) -> None:
-        """Answer for what has become durable; what the disk took back has to come again."""
+        """Acknowledge the parts that have become durable. After a failed log append, snapshots must be resent."""
         self._waiters.take(tick, out)
         if tick.append_failed:
             self._stored.clear()
 
     def make_way(self, group: Group, term: int) -> None:
-        """Drop what has come of a snapshot, since the leader of ``term`` sends the entries from the first one on.
+        """Drop a partial snapshot, because the leader of ``term`` is sending the log from its first entry.
 
         Raises:
-            ReadOnly: the disk is full.
-            CorruptionError: what is to be dropped is damaged.
+            ReadOnly: The disk is full.
+            CorruptionError: The data to drop is corrupt.
         """
         if not group.log.is_whole and term >= group.log.term:
             self._stored.pop(group.number, None)
@@ -243,18 +247,18 @@ class Snapshots:
             self.drop(group.number)
 
     def recover(self, number: int) -> None:
-        """At the start, drop what is there of a snapshot that did not come to its end.
+        """Drop the data of an incomplete snapshot when a replica starts.
 
         Raises:
-            ReadOnly: the disk is full.
-            CorruptionError: what is to be dropped is damaged.
+            ReadOnly: The disk is full.
+            CorruptionError: The data to drop is corrupt.
         """
         log = self._groups[number].log
         if log.applied < log.first - 1 or (log.learner and not log.applied):
             self.drop(number)
 
     def drop(self, number: int) -> None:
-        """Remove all of a group's records here."""
+        """Remove all local records of a group."""
         if keys := [key for head in self.heads(number) for key, _ in self._engine.scan(head, head + AFTER_ALL)]:
             self._engine.purge(keys)
 
@@ -280,26 +284,26 @@ class Snapshots:
             return True
 
     def heads(self, group: int) -> Sequence[bytes]:
-        """Return what the engine keys of the group's records begin with."""
+        """Return the engine key prefixes of the group's records."""
         return self._heads.get(group, ())
 
 
 def _has_all(group: Group, place: Place, index_term: int) -> bool:
-    """Say whether the replica has what the snapshot would bring, and maybe more."""
+    """Return whether the replica's log already covers the snapshot."""
     return group.log.has(place.last, index_term)
 
 
 def send_if_durable(peer: NodeIndex, frame: bytes, durable: bool, now: float, out: Effects) -> None:
-    """Send ``frame`` if what it speaks of is ``durable``."""
+    """Send ``frame`` only if the state that it reports has become durable."""
     if durable:
         out.send_peer(peer, frame)
 
 
 def read_part(payload: bytes) -> tuple[Place, int, bool, list[bytes], list[bytes]]:
-    """Decode a part: its place, the term of the snapshot's last entry, whether it is the last one, keys and records.
+    """Decode a snapshot part into its position, the last entry's term, the last-part flag, the keys and the records.
 
     Raises:
-        PeerProtocolError: it is none.
+        PeerProtocolError: The payload is malformed.
     """
     try:
         place = Place(*_PLACE.unpack_from(payload))

@@ -1,4 +1,4 @@
-"""What two nodes say to each other while a replica is carried from one to the other. Source: PEER_PROTOCOL.md."""
+"""The frames that transfer a replica from a source node to a target node. Source: PEER_PROTOCOL.md."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
 FINAL, LEADS, MORE, FORGETFUL = 1, 2, 4, 8
-"""Flags of entries: the giver has stopped; it leads the group; it has more of them; it may have lost votes."""
+"""Flags about the source: it has stopped, it leads the group, it has more entries, or it may have lost votes."""
 _ASK = Struct("<QQQQI")
 _ENTRIES = Struct("<QQQQBI")
 
 
 class Ask(NamedTuple):
-    """What the taker has: its log's last entry and that one's term, what is applied, and parts of a snapshot."""
+    """A target's progress: its last log index and term, its applied index, and the snapshot parts received."""
 
     last: int
     last_term: int
@@ -32,7 +32,7 @@ class Ask(NamedTuple):
 
 
 class Entries(NamedTuple):
-    """Entries after ``previous``, how far they are committed, and the giver's term and vote."""
+    """The entries after ``previous``, with the source's commit index, term and vote."""
 
     previous: int
     commit: int
@@ -52,7 +52,7 @@ def read_ask(payload: bytes) -> Ask:
     """Decode a CARRY.
 
     Raises:
-        PeerProtocolError: it is none.
+        PeerProtocolError: The payload has the wrong length.
     """
     if len(payload) != _ASK.size:
         raise PeerProtocolError(f"a CARRY of {len(payload)} bytes")
@@ -60,10 +60,10 @@ def read_ask(payload: bytes) -> Ask:
 
 
 def read_entries(payload: bytes) -> Entries:
-    """Decode the entries of a CARRIED, after its first byte.
+    """Decode the entries of a CARRIED, which follow its first byte.
 
     Raises:
-        PeerProtocolError: there are none.
+        PeerProtocolError: The payload is malformed.
     """
     try:
         previous, commit, term, vote, flags, count = _ENTRIES.unpack_from(payload, 1)

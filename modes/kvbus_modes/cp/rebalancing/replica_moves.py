@@ -1,4 +1,4 @@
-"""Which replicas this node has by the topology, and what becomes of those that come and go."""
+"""Starts, stops and moves this node's Raft replicas when the topology changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NewGroup = Callable[[int, Sequence[NodeIndex], int, float], Group]
 
 
 class Moving:
-    """Keeps ``groups`` at what the topology says; ``new_group`` takes up a replica from this node's log."""
+    """Keeps ``groups`` consistent with the topology. ``new_group`` starts a replica from this node's log."""
 
     def __init__(
         self,
@@ -38,18 +38,18 @@ class Moving:
         self._groups = groups
         self._snapshots = snapshots
         self._new_group, self._log_of = new_group, log_of
-        # The taking over that each replica came by, 0 where there was none.
+        # For each replica, the epoch of the move that brought it to this node, or 0 if it was not moved here.
         self._places: dict[int, int] = {}
-        # The replicas that this start has offered to take over.
+        # The replicas that this node has offered to take over since it started.
         self._offered: set[int] = set()
         self._known = context.engine.raft_log.groups
         self.taking = Taking(context.engine, context.links, snapshots, store, lambda: topology.epoch)
         self.giving = Giving(context.me, topology, context.engine, groups, snapshots, log_of)
 
     def follow(self, now: float, output: Output, *, is_forgetful: bool = False) -> list[int]:
-        """Start, stop and change replicas as the topology says; return those that were stopped.
+        """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
 
-        ``is_forgetful``: this start may have lost votes, so a replica that was not whole begins as a learner.
+        ``is_forgetful`` means that the node may have lost votes. An incomplete replica then starts as a learner.
         """
         topology, stopped = self._topology, list[int]()
         self.giving.follow()
@@ -59,7 +59,7 @@ class Moving:
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
             place = move.epoch if move is not None and move.taker == self._me else 0
             if place and number in self._groups and self._places.get(number) != place:
-                # It was given away and comes back, which this node has missed: others have been in its place.
+                # This node missed that the replica moved away and is now moving back, so its local state is obsolete.
                 self._groups.pop(number).stop(now, output)
                 stopped.append(number)
             if self._me in owners and number in self._groups:
@@ -93,7 +93,7 @@ class Moving:
         return stopped
 
     def _begin(self, number: int, owners: Sequence[NodeIndex], place: int, now: float) -> None:
-        """Take part in a group from here on."""
+        """Start participating in a group."""
         self.taking.copies.pop(number, None)
         self.giving.absent.pop(number, None)
         self._places[number] = place
@@ -102,23 +102,23 @@ class Moving:
         self._note_takeovers()
 
     def _note_takeovers(self) -> None:
-        """Record takeovers in the log. Each look repeats this, because a full disk may refuse or undo the record."""
+        """Record takeovers in the log. Each poll repeats this, because a full disk may reject or undo the record."""
         for number in self._topology.state.moves:
             if number in self._groups:
                 with suppress(ReadOnly):
                     self._groups[number].log.note_takeover()
 
     def with_votes(self) -> dict[int, Group]:
-        """Return the replicas whose votes count: those that take part, and those that wait for their target."""
+        """Return the replicas whose votes matter: the active ones, and the stopped ones that wait for their target."""
         return self.giving.stopped | self._groups
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything comes or goes."""
+        """Whether any replica is being copied to this node or removed from it."""
         return bool(self.taking.copies or self.giving.left_over)
 
     def look(self, now: float, output: Output, out: Effects) -> None:
-        """Go on with what comes and what goes."""
+        """Advance the incoming transfers and the removal of replicas that have moved away."""
         was_full = bool(self.giving.left_over)
         for number in self.taking.look(self._sources(), now, out):
             self._begin(number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now)
@@ -129,7 +129,10 @@ class Moving:
             self.follow(now, output)
 
     def has_copied(self, partition: int) -> bool:
-        """Say whether the replica that belongs to a partition, if any, is here but for its last entries."""
+        """Return whether the partition's replica has been copied, except for its latest entries.
+
+        Only the first partition of a Raft group has a replica to copy. The result is True for the other partitions.
+        """
         is_done = self.taking.has_copied(partition) or self._has_nothing_to_copy(partition)
         if is_done and self._keeps_quorum(partition):
             self._offered.add(partition)
@@ -161,11 +164,11 @@ class Moving:
         return reachable >= min(len(members), (len(members) + 1) // 2 + 1)
 
     def has_taken(self, partition: int) -> bool:
-        """Say whether the replica that belongs to a partition, if any, takes part here."""
+        """Return whether the partition's replica is active here. Only the first partition of a group has one."""
         return self._topology.raft_group_of[partition] != partition or partition in self._groups
 
     def holds_nothing(self) -> bool:
-        """Say whether no replica, nor the rest of one, is here."""
+        """Return whether this node has no replicas and no data left over from removed ones."""
         return not (self._groups or self.giving.stopped or self.giving.left_over)
 
     def _is_here(self, number: int) -> bool:
@@ -177,16 +180,16 @@ class Moving:
         return False
 
     def _copy(self, number: int, place: int) -> None:
-        """Begin to copy a replica, unless the rest of an earlier one is yet to be removed."""
+        """Start copying a replica, unless data from an earlier replica of the group must be removed first."""
         known, is_moving = self.taking.copies.get(number), self._giver(number) is not None
         if known is not None and known.place == place:
-            # Its giver may have been given up since.
+            # The source may have been force-removed in the meantime.
             known.is_moving = is_moving
         elif number not in self.giving.left_over:
             self.giving.absent.pop(number, None)
             log = self._log_of(number, place)
             if log.learner and not log.applied:
-                # The rest of one that was removed by a process that has ended.
+                # A previous process may have exited while it was removing a replica of this group.
                 with suppress(ReadOnly, CorruptionError):
                     self._snapshots.drop(number)
             self.taking.copies[number] = Copy(log, place, is_moving=is_moving, is_inherited=number not in self._offered)
@@ -201,7 +204,7 @@ class Moving:
         return sources
 
     def _giver(self, number: int) -> NodeIndex | None:
-        """Return whose replica comes here; None where it is lost, or another one is added."""
+        """Return the node whose replica moves here, or None if that replica is lost or the group gains a replica."""
         state = self._topology.state
         move = state.moves.get(number)
         return giver_of(state, number) if move is None else move.giver

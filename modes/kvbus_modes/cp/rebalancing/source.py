@@ -1,10 +1,11 @@
-"""Replicas that this node gives away: it answers for their log and data, and removes them when the taker has all.
+"""The source side of CP rebalancing, which sends a replica's log and data and then removes the replica.
 
-While the replica still takes part in its group, what is asked for is a copy in advance. Once the topology names the
-taker, this replica has stopped for good: it neither votes nor acknowledges any more, and its last state is final.
+While the replica is still active in its group, the target fetches a preliminary copy. Once the topology names the
+target as the owner, the source replica stops permanently. It no longer votes or acknowledges entries, so its state is
+final. The source removes the replica when the target has received everything.
 
-A source with corrupt tables refuses snapshots, and the target gets one from another owner. The source still supplies
-its log, term and vote, so the group loses no voter.
+A source with corrupt tables rejects snapshot requests, and the target gets a snapshot from another owner. The source
+still supplies its log, term and vote, so the group loses no voter.
 """
 
 from __future__ import annotations
@@ -30,15 +31,18 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, LEADS, MORE, Ask
 
 _MOST_ENTRIES, _MOST_BYTES = 1024, 1 << 20
 _REMOVED_KEYS = 128
-"""At once: about a millisecond."""
+"""The number of keys removed in one step, which takes about a millisecond."""
 _PATIENCE_SECONDS = 5.0
-"""How long a taker may be silent before another one has its turn."""
+"""How long a target may be silent before the source serves another target."""
 _CORRUPT_SECONDS = 60.0
-"""How long snapshots of a corrupt group are refused. Then one is tried again, because read errors can be temporary."""
+"""How long snapshots of a corrupt group are rejected. Then one is tried again, because read errors can be temporary."""
 
 
 class Giving:
-    """``groups`` are those that this node takes part in, ``stopped`` those in whose place another node is by now."""
+    """Serves this node's replicas to target nodes.
+
+    ``groups`` holds the active replicas. ``stopped`` holds the replicas that another node has already replaced.
+    """
 
     def __init__(
         self,
@@ -56,16 +60,16 @@ class Giving:
         self._snapshots = snapshots
         self._log_of = log_of
         self.stopped: dict[int, Group] = {}
-        # Of which data are here that this node has no part in any more.
+        # Groups that this node has left and whose data it has not removed yet.
         self.left_over: dict[int, None] = {}
-        # Those that are known to have nothing here: to look again would take long where much was removed.
+        # Groups known to have no data here. This is cached, because a scan is slow after many deletions.
         self.absent: dict[int, None] = {}
-        # Which of the left over is being removed, and what may be left of it: a scan over what is gone would take long.
+        # The group being removed and its remaining key ranges. Scanning the removed ranges again would be slow.
         self._removed: int | None = None
         self._ranges: list[tuple[bytes, bytes]] = []
         self._sending: tuple[int, NodeIndex, Sending] | None = None
         self._payload = b""
-        # The groups whose snapshot has met corruption, and when the next one may be tried.
+        # The groups whose snapshot encountered corruption, and when the next snapshot may be tried.
         self._corrupt: dict[int, float] = {}
 
     def answer(
@@ -77,7 +81,7 @@ class Giving:
         now: float,
         out: Effects,
     ) -> None:
-        """Send a target what it lacks; ``give_way`` has another member lead a group that is about to leave."""
+        """Send a target the data that it lacks. ``give_way`` transfers the leadership of a departing replica."""
         group = self.stopped.get(number) or self._groups.get(number)
         if group is None or not self._has_data_for(group, asked):
             # After the takeover the target continues as a learner with what it has.
@@ -85,7 +89,7 @@ class Giving:
             is_final = move is not None and (move.giver, move.taker) == (self._me, peer)
             self._refuse(peer, number, asked, FINAL * is_final, out)
             return
-        # An only replica has nobody to lead in its place.
+        # A sole replica has no other member to transfer the leadership to.
         leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
         try:
             has_more = self._supply(peer, group, asked, LEADS * leads, now, out)
@@ -110,7 +114,7 @@ class Giving:
             self._send(peer, number, self._payload, out)
             return True
         if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
-            # What is applied is committed, and so the same on both sides.
+            # Applied entries are committed, so they are identical on both nodes.
             at = asked.applied
         if number in self._corrupt:
             # Another owner may have supplied committed entries beyond this log. They supersede it.
@@ -134,11 +138,14 @@ class Giving:
         return has_more
 
     def _refuse(self, peer: NodeIndex, number: int, asked: Ask, flags: int, out: Effects) -> None:
-        """Tell a target that this node cannot supply the data, so that it asks another owner."""
+        """Notify a target that this node cannot supply the data, so that it asks another owner."""
         self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | flags, (), ()).encode(), out)
 
     def _has_data_for(self, group: Group, asked: Ask) -> bool:
-        """Return whether a replica can serve a target. A stopped learner does, as it may have the only last writes."""
+        """Return whether a replica can serve a target.
+
+        A stopped learner can, because it may be the only replica that has the latest writes.
+        """
         log = group.log
         if log.learner and log.is_whole:
             return group.number in self.stopped and log.applied > 0 and log.last >= asked.applied
@@ -163,20 +170,20 @@ class Giving:
             self._sending = None
 
     def append_failed(self) -> None:
-        """Go on from what the disk has: what was removed last is there again."""
+        """Reload the durable state after a failed log append, which may have undone the latest removals."""
         self._removed = None
         for group in self.stopped.values():
             group.commit = min(group.commit, group.log.durable)
             group.log.reload()
 
     def remove_some(self, out: Effects) -> None:
-        """Remove a little of what is left over."""
+        """Remove one batch of the data left over from replicas that have moved away."""
         for number in list(self.left_over)[:1]:
             if number != self._removed:
                 self._removed = number
                 self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.heads(number)]
             with suppress(ReadOnly):
-                # First the log: nothing may take what is left of the data for what it says is applied.
+                # Remove the log first, so that partly removed data is never mistaken for the applied state.
                 self._log_of(number, 0).remove()
                 out.commit = True
                 if self._purge_some(number):
@@ -204,7 +211,7 @@ class Giving:
         return True
 
     def _continues(self, peer: NodeIndex, number: int, asked: Ask, now: float) -> bool:
-        """Say whether the next part of the snapshot under way is what is asked for; it is in ``_payload`` then."""
+        """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
         if self._sending is None or self._sending[:2] != (number, peer):
             return False
         sending = self._sending[2]
@@ -222,7 +229,7 @@ class Giving:
     def _begin_snapshot(self, peer: NodeIndex, number: int, group: Group, now: float, out: Effects) -> None:
         if self._sending is not None:
             if now < self._sending[2].sent_at + _PATIENCE_SECONDS and not self._sending[2].is_last:
-                # One at a time; the taker asks again.
+                # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
         sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))

@@ -1,14 +1,13 @@
-"""Replicas on their way to this node, as one would carry a disk: term, vote, log and data go on here.
+"""The target side of CP rebalancing, which receives a replica's term, vote, log and data from the source node.
 
-==============  ===================================================================================================
-phase           ends when
-==============  ===================================================================================================
-copying         next to nothing is missing and the giver does not lead: the topology may name this node
-taking over     the giver, which has stopped, has nothing more, and its term and vote are durable here: then this
-                replica takes part, as if the giver had only been silent for a while
-==============  ===================================================================================================
+The replica continues on this node as if its disk had been moved here. A transfer has two phases:
 
-No quorum changes, and nobody else need help: the others may be as few as a majority. If the source is corrupt or
+- Copying. This phase is complete when almost no entries are missing and the source is not the leader. The topology may
+  then name this node as the owner.
+- Takeover. This phase is complete when the stopped source has nothing more to send, and its term and vote are durable
+  here. The replica then joins its group, as if the source had only been silent for a while.
+
+No quorum changes size, and no other member has to help, so a bare majority is sufficient. If the source is corrupt or
 empty, another owner supplies the committed data. The term and the vote come only from the source.
 """
 
@@ -31,20 +30,25 @@ from kvbus_modes.cp.raft.snapshots import Snapshots, read_part
 from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, LEADS, MORE, Ask, read_entries
 
 _ASK_SECONDS = 1.0
-"""After which what is unanswered is asked again."""
+"""How long the target waits for a response before it retries."""
 _LOOK_SECONDS = 0.1
 _PAUSE_SECONDS = 0.03
-"""After each part of a snapshot, so that clients' requests have their turn at both nodes."""
+"""The pause after each part of a snapshot, which lets both nodes serve client requests."""
 
 
 class Copy:
-    """One replica: its log so far, who has it, and what that one said last.
+    """The state of one replica that is being transferred to this node.
 
-    ``is_moving``: its source gives it away; else it is one more, and the source goes on as it is. ``is_inherited``: an
-    earlier start has offered to take it over, and may have taken part in its group since. ``giver`` is the node
-    that gives the replica away, and ``source`` the node that is being asked. ``is_substituted``: another owner has
-    supplied all committed entries. ``is_corrupt``: the data here cannot be read and have to be copied again.
-    ``empty_sources`` has a bit for each node whose last answer was that it cannot supply the data.
+    Attributes:
+        place: The epoch of the move, or 0 until the topology names this node as the owner.
+        giver: The node that the replica moves away from.
+        source: The node that is currently being asked for data.
+        is_moving: The replica moves from another node. Otherwise it is a new replica, and the source keeps its own.
+        is_inherited: An earlier process of this node offered to take the replica over, and may have participated in the
+            group since then.
+        is_substituted: Another owner has supplied all committed entries.
+        is_corrupt: The local data is unreadable and must be copied again.
+        empty_sources: A bitmask of the nodes whose last response was that they cannot supply the data.
     """
 
     __slots__ = (
@@ -77,22 +81,25 @@ class Copy:
         self.ask_at = 0.0
         self.is_near = self.is_final = self.is_forgetful = self.is_source_empty = False
         self.snapshot = self.parts = self.empty_sources = 0
-        # What must be durable before this replica takes part.
+        # The LSN that must be durable before this replica joins its group.
         self.done_at: Lsn | None = None
 
     def restarted(self) -> Copy:
-        """Return a copy that continues from what the log holds, as after a start of the node."""
+        """Return a new transfer that resumes from the contents of the log, as after a restart of the node."""
         return Copy(self.log, self.place, is_moving=self.is_moving, is_inherited=self.is_inherited)
 
     def switch_to(self, source: NodeIndex | None) -> None:
-        """Ask ``source`` from now on. Parts of different nodes' snapshots do not fit together."""
+        """Fetch from ``source`` from now on. Parts of different nodes' snapshots cannot be combined."""
         if source != self.source:
             self.source, self.snapshot, self.parts = source, 0, 0
         self.is_source_empty = False
 
 
 class Taking:
-    """``store`` applies a log's entries up to an index; ``epoch`` is the topology's."""
+    """Receives the replicas that move to this node.
+
+    ``store`` applies a log's entries up to an index. ``epoch`` returns the topology's current epoch.
+    """
 
     def __init__(
         self,
@@ -108,11 +115,14 @@ class Taking:
         self._store = store
         self._epoch = epoch
         self.copies: dict[int, Copy] = {}
-        # Whether the data directory lacks what earlier starts have promised.
+        # Whether the data directory may have lost votes or acknowledged entries of earlier processes.
         self.has_forgotten = False
 
     def look(self, sources: dict[int, Sequence[NodeIndex]], now: float, out: Effects) -> list[int]:
-        """Go on with all copies; ``sources`` has whom each may come from. Return those that are whole, and let go."""
+        """Advance all transfers, and return the groups whose transfer is complete and is no longer tracked.
+
+        ``sources`` lists, for each group, the nodes that can supply its data.
+        """
         done: list[int] = []
         durable = self._engine.durable_lsn
         for number, copy in self.copies.items():
@@ -133,7 +143,7 @@ class Taking:
         return done
 
     def _choose_source(self, copy: Copy, sources: Sequence[NodeIndex], now: float) -> None:
-        """Ask the node that gives the replica away, and the next owner whenever one cannot supply the data."""
+        """Prefer the node that the replica moves from, and switch owners whenever one cannot supply the data."""
         reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
         copy.giver = sources[0] if copy.is_moving else None
         if copy.source is None or copy.source not in reachable:
@@ -152,25 +162,25 @@ class Taking:
                 self.copies[number] = copy.restarted()
 
     def append_failed(self) -> None:
-        """Go on from what the disk has, as after a start: a part of a snapshot may be missing, so that begins anew."""
+        """Resume from the durable state after a failed log append. Snapshots restart, because a part may be lost."""
         for number, copy in self.copies.items():
             copy.log.reload()
             self.copies[number] = copy.restarted()
 
     def due_at(self) -> float:
-        """Return when something is to be asked for."""
+        """Return the time at which the next request to a source is due."""
         asking = [copy for copy in self.copies.values() if copy.source is not None and copy.done_at is None]
         return min((copy.ask_at for copy in asking), default=inf)
 
     def has_copied(self, number: int) -> bool:
-        """Say whether a replica is here but for what came in the last moment."""
+        """Return whether a replica has been copied, except for its latest entries."""
         return number in self.copies and self.copies[number].is_near
 
     def take(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
-        """Take what the source sends.
+        """Handle entries or a snapshot part from the source.
 
         Raises:
-            PeerProtocolError: it is nothing of a replica.
+            PeerProtocolError: The payload is malformed.
         """
         copy = self.copies.get(number)
         if copy is None or peer != copy.source or copy.done_at is not None:
@@ -203,7 +213,7 @@ class Taking:
     def _take_entries(self, number: int, copy: Copy, payload: bytes, now: float) -> None:
         told, log = read_entries(payload), copy.log
         if not log.is_whole and not told.flags & FORGETFUL:
-            # What came of a snapshot is of no use without its rest.
+            # A partial snapshot is useless.
             log.clear()
             self._snapshots.drop(number)
             copy.commit = copy.snapshot = copy.parts = 0
@@ -212,7 +222,7 @@ class Taking:
             return
         is_substitute = copy.giver not in (None, copy.source)
         if is_substitute and told.commit < told.previous + len(told.entries):
-            # Only the node that gives the replica away decides which uncommitted entries it holds.
+            # Only the node that the replica moves from decides which uncommitted entries the replica holds.
             count = max(0, told.commit - told.previous)
             told = told._replace(terms=told.terms[:count], entries=told.entries[:count], flags=told.flags & ~MORE)
         if told.entries:
@@ -230,7 +240,7 @@ class Taking:
             return
         has_data = has_all and (copy.is_substituted or not copy.is_source_empty)
         copy.is_near = has_data and not told.flags & LEADS * copy.is_moving
-        # A giver may have stopped for another taker, or under a topology that is yet to come here.
+        # The source may have stopped for another target, or under a topology that this node has not received yet.
         if has_all and told.flags & FINAL and copy.place:
             if not told.flags & FORGETFUL:
                 # Another owner may have supplied entries of a term that the source never saw, and so never voted in.
@@ -250,7 +260,7 @@ class Taking:
         if copy.is_final and copy.done_at is None and (log.durable == log.last or copy.is_forgetful):
             if not copy.is_forgetful:
                 log.admit()
-            # Else it takes part as a learner, as the giver would.
+            # A replica that may have lost votes joins as a learner, as the source would have.
             copy.done_at = self._engine.applied_lsn
             out.commit = True
 
@@ -268,7 +278,7 @@ class Taking:
 
 @contextmanager
 def _noting_corruption(copy: Copy, out: Effects) -> Generator[None]:
-    """Mark a copy whose data cannot be read. What a full disk refuses is tried again later."""
+    """Mark a transfer as corrupt if its data is unreadable. Writes that a full disk rejects are retried later."""
     try:
         yield
     except ReadOnly:

@@ -1,4 +1,4 @@
-"""Between clients' calls and requests to Raft groups: columns are split, answers find their slots."""
+"""Splits client calls into requests to Raft groups, and delivers the results to the calls."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked, Found, Moved
 
 MODE = "cp"
 _PART_BYTES = 4 << 20
-"""The most that the keys and values of one entry, or of the answer to one read, may come to."""
+"""The maximum total size of the keys and values in one entry, or in the response to one read."""
 
 
 def parts(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int], limits: Limits
 ) -> Iterator[tuple[RequestColumns, Asked]]:
-    """Split operations by Raft group, and a key's second write from its first: an entry writes a key once.
+    """Split operations by Raft group. Repeated writes to a key are split too, because an entry writes a key once.
 
-    Of one group, the parts with later writes come later. ``group_of`` has each partition's group.
+    Within a group, the parts preserve the order of the writes to each key. ``group_of`` maps partitions to groups.
     """
     engine_keys = locator.engine_keys(columns.keys)
     if columns.kind == "incr":
@@ -49,7 +49,7 @@ def parts(
 
 
 def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
-    """Return the places of the keys of each Raft group."""
+    """Return the positions in ``engine_keys`` of each Raft group's keys."""
     places: defaultdict[int, list[int]] = defaultdict(list)
     for at, key in enumerate(engine_keys):
         places[group_of[partition_of_key(key)]].append(at)
@@ -57,7 +57,7 @@ def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int,
 
 
 def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[list[int]]:
-    """Split places into those of the keys' first writes, of their second ones, and so on."""
+    """Split positions into rounds: each key's first write, each key's second write, and so on."""
     times: dict[bytes, int] = {}
     found: defaultdict[int, list[int]] = defaultdict(list)
     for at in places:
@@ -69,7 +69,7 @@ def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[lis
 def _increments(
     columns: RequestColumns, engine_keys: Sequence[bytes], locator: Locator, group_of: Sequence[int]
 ) -> Iterator[tuple[RequestColumns, Asked]]:
-    """Split increments by key: those of one key are one entry, however many clients count there."""
+    """Split increments by key. All increments of one key form one entry, regardless of the number of clients."""
     places: dict[bytes, list[int]] = {}
     for index, key in enumerate(engine_keys):
         places.setdefault(key, []).append(index)
@@ -84,7 +84,7 @@ def _increments(
 
 
 class Calls:
-    """Answers clients' operations; ``pending`` counts those that have none yet, ``putting`` the puts under way."""
+    """Completes client operations. ``pending`` counts all operations in flight, and ``puts_in_flight`` the puts."""
 
     def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics) -> None:
         self._name = topology.members[me].name
@@ -102,7 +102,7 @@ class Calls:
         now: float,
         out: Effects,
     ) -> None:
-        """Give each operation of ``columns`` its answer."""
+        """Deliver the result of each operation in ``columns``."""
         found = cast("Sequence[Answer]", answers)
         if columns.kind == "put":
             self.putting -= len(found)
@@ -136,7 +136,7 @@ class Calls:
             self._metrics.requests(columns.kind, MODE, "ok").observe(now - begun, done)
 
     def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
-        """Give each operation its revision, and a get its values; they want nothing else."""
+        """Complete operations that need only a revision and, for a get, the values."""
         self.pending -= len(found)
         is_read, reply = columns.kind == "get", out.replies.append
         for call, slot, (revision, values) in zip(columns.calls, columns.slots, found, strict=True):
@@ -145,13 +145,13 @@ class Calls:
         self._metrics.requests(columns.kind, MODE, "ok").observe(seconds, len(found))
 
     def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
-        """Answer all of ``columns``, which were not counted as pending, with the same error."""
+        """Fail all operations in ``columns`` with the same error. They must not have been counted as pending."""
         for call, slot in zip(columns.calls, columns.slots, strict=True):
             if call.refuse(slot, error):
                 out.reply(call)
 
     def _receipt(self, group: int, answers: Sequence[Answer], term: int) -> Receipt | None:
-        """Say what the answers are worth. A stale read's are from this node's data, without a leader's ``term``."""
+        """Describe the guarantee behind the results. A stale read is served locally and has a ``term`` of 0."""
         revisions = [answer[0] for answer in answers if not isinstance(answer, ClientError)]
         if not revisions:
             return None

@@ -1,11 +1,11 @@
-"""Increments: the leader works out the new number, and its entry is an ordinary write of that.
+"""Atomic increments. The leader computes the new value and proposes it as an ordinary write.
 
-What stands at the key when the entry is applied is known beforehand, though those in front of it may not be committed
-yet: a leader's log never changes before its own entries, so the entry is committed behind just these, or not at all.
+The leader knows in advance which value the key will have when the entry is applied, even if earlier entries are still
+uncommitted. A leader never changes its own log, so the entry either commits after exactly those entries or not at all.
 
-An increment that names itself (``once``) is done once, however often it is asked for: beside the number its entry
-writes a receipt, a record behind all user keys of the partition, under the hour and a hash. What is asked for again
-within an hour is answered with the number in the receipt. Leaders remove receipts that are older than two hours.
+An increment with an id (``once``) is idempotent. Its entry also writes a receipt, which is a record that sorts after
+all user keys of the partition. The receipt's key consists of the hour and a hash. A retry within an hour receives the
+value stored in the receipt. Leaders remove receipts that are older than two hours.
 
 An entry has one expiry time for all its keys, so a receipt is stored with the expiry time of its counter. That time
 means nothing for the receipt: lookups ignore it, and the removal of expired records skips receipts.
@@ -27,10 +27,10 @@ from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
 
 Find = Callable[[Sequence[bytes]], Sequence[bytes | None]]
 Numbers = list[bytes | ClientError]
-"""What each increment of a request comes to: the new number as text, or why there is none."""
+"""The result of each increment in a request: the new value as text, or an error."""
 
 MOST_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
-"""Engine keys of users are no longer; those of receipts are."""
+"""The maximum length of a user's engine key. The keys of receipts are longer."""
 _HOUR_MS = 3_600_000
 _BEFORE_ANY_EXPIRY_MS = 0
 _REMOVED_TOGETHER = 500
@@ -39,7 +39,7 @@ _LEAST, _MOST = -(1 << 63), (1 << 63) - 1
 
 
 class Ahead:
-    """A group's records as they are when all that is in its log has been applied: ``entries``, from ``first`` on."""
+    """A view of a group's records as they will be after ``entries``, which start at index ``first``, are applied."""
 
     def __init__(self, entries: Sequence[bytes], first: int, find: Find) -> None:
         self._find = find
@@ -48,7 +48,7 @@ class Ahead:
         self.add(entries)
 
     def add(self, entries: Sequence[bytes]) -> None:
-        """Take note of what is about to follow."""
+        """Extend the view with entries that are about to be appended."""
         self._records |= apply(entries, self._next, self.find).records
         self._next += len(entries)
 
@@ -60,7 +60,7 @@ class Ahead:
 
 
 def increments(asked: Asked, ahead: Ahead, time_ms: int) -> tuple[Change, Numbers]:
-    """Return the entry of increments of one key, all together, and what each of them comes to."""
+    """Return one entry for all increments of one key, and the result of each increment."""
     key = asked.keys[0]
     receipts = [[] if once is None else _receipts(key, once, time_ms) for once in asked.expected]
     names = [name for each in receipts for name in each]
@@ -87,18 +87,18 @@ def increments(asked: Asked, ahead: Ahead, time_ms: int) -> tuple[Change, Number
 
 
 class Receipts:
-    """Those that nobody needs any more: each hour a leader looks for them, one group at a time.
+    """Finds obsolete receipts. A leader scans for them once an hour, one group at a time.
 
-    ``heads`` returns what the engine keys of a group's records begin with.
+    ``heads`` returns the engine key prefixes of a group's records.
     """
 
     def __init__(self, engine: Engine, heads: Callable[[int], Sequence[bytes]]) -> None:
         self._engine, self._heads = engine, heads
-        # In which hour each group was last gone through.
+        # The hour in which each group was last scanned.
         self._hours: dict[int, int] = {}
 
     def old(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
-        """Return one of the groups in ``led``, and keys to remove from it."""
+        """Return one of the groups in ``led`` and the keys of obsolete receipts in it."""
         hour = wall_ms // _HOUR_MS
         group = next((each for each in led if self._hours.get(each) != hour), None)
         if group is None:
@@ -108,7 +108,7 @@ class Receipts:
         try:
             keys = [key for key, _ in islice(found, _REMOVED_TOGETHER)]
         except CorruptionError:
-            # They are left to the next leader.
+            # The next leader will remove these receipts.
             keys = []
         if len(keys) < _REMOVED_TOGETHER:
             self._hours[group] = hour
@@ -116,10 +116,10 @@ class Receipts:
 
 
 def _receipts(key: bytes, once: bytes, time_ms: int) -> list[bytes]:
-    """Return where the receipt of an increment is written, and where else it may be."""
+    """Return the key for an increment's receipt, followed by the other keys at which a receipt may already exist."""
     digest = blake2b(pack("<I", len(key)) + key + once, digest_size=16).digest()
     head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS
-    # The last leader's clock may have been ahead of this one's.
+    # The previous leader's clock may have been ahead of this node's clock.
     return [head + pack(">I", each) + digest for each in (hour, hour - 1, hour + 1)]
 
 

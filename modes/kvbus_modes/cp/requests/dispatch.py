@@ -1,16 +1,15 @@
-"""Operations on their way to their Raft group's leader, here or elsewhere, and back.
+"""Routes operations to the leader of their Raft group, which may be this node, and returns the results.
 
-===========  =====================================================================================================
-phase        ends when
-===========  =====================================================================================================
-waiting      a leader is known; or refused, definitely, once none was heard of for three election timeouts
-proposed     its entry is committed, and applied here if the outcome hangs on that; or that is unknown: ``timeout``
-reading      a majority has confirmed the leader after the read had come
-forwarded    the leader answers; one that leads no more sends it back, and it waits again. Where a node cannot reach the
-             leader, another member passes it on
-===========  =====================================================================================================
+A request is in one of four phases:
 
-Nobody repeats a write whose outcome is unknown.
+- Waiting, until a leader is known. After three election timeouts without a leader, the request fails definitely.
+- Proposed, until its entry is committed. If the outcome depends on the data, the entry must also be applied on this
+  node. If the outcome is unknown, the request fails with ``timeout``.
+- Reading, until a majority has confirmed the leader after the read arrived.
+- Forwarded, until the leader responds. A node that no longer leads returns the request, which then waits again. If this
+  node cannot reach the leader, another member relays the request.
+
+A write whose outcome is unknown is never retried.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _RETRY_SECONDS = 0.02
 
 
 class Requests:
-    """All requests that this node has not answered yet."""
+    """All in-flight requests on this node."""
 
     def __init__(self, links: Links, topology: Topology, replicas: Replicas, new_batch: Callable[[], BatchId]) -> None:
         self._links = links
@@ -52,14 +51,14 @@ class Requests:
         self._new_batch = new_batch
         self._numbers = count(1)
         self.open: dict[int, Request] = {}
-        # By group and index.
+        # Proposals by group and log index.
         self._proposed: defaultdict[int, dict[int, Proposal]] = defaultdict(dict)
         self._forwarded: dict[int, Request] = {}
-        # By group, the writes of this tick: together they cost its log and its replicas as much as one.
+        # This tick's writes, by group. Appending and replicating them together costs about as much as one write.
         self._writes: dict[int, list[Request]] = {}
-        # The groups with reads for which the leader has not asked the others yet.
+        # The groups with reads for which the leader has not requested confirmation yet.
         self.unconfirmed: dict[int, None] = {}
-        # Who led a group of others when it was last asked for.
+        # The last known leader of each group to which this node has forwarded requests.
         self._hints: dict[int, int] = {}
 
     def begin(
@@ -73,14 +72,16 @@ class Requests:
         from_peer: bool,
         waited: float = 0.0,
     ) -> None:
-        """Take operations that have ``waited`` so many seconds of their time; ``reply`` is called exactly once."""
+        """Start operations that have used ``waited`` seconds of their deadline. ``reply`` is called exactly once."""
         number = next(self._numbers)
         request = Request(number, asked, now - waited + asked.deadline_ms / 1000, reply, from_peer)
         self.open[number] = request
         self._dispatch(request, now, output, out)
 
     def committed(self, group: Group, now: float, out: Effects) -> bool:
-        """Answer writes whose outcome is known without applying them; say whether others wait for that."""
+        """Complete the committed unconditional writes, and return whether other writes wait for their entries
+        to apply.
+        """
         proposals, applicable = self._proposed[group.number], group.applicable
         for index in sorted(proposals):
             if index > applicable:
@@ -97,14 +98,14 @@ class Requests:
         return False
 
     def applied(self, group: Group, first: int, outcomes: Sequence[list[Outcome]], now: float, out: Effects) -> None:
-        """Answer the requests whose entries were applied, from ``first`` on."""
+        """Complete the requests whose entries were applied, starting at index ``first``."""
         if proposals := self._proposed[group.number]:
             for index, found in enumerate(outcomes, first):
                 if (proposal := proposals.pop(index, None)) is not None:
                     self._conclude(proposal, group.log.term_at(index), found, now, out)
 
     def _conclude(self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects) -> None:
-        """Answer by an entry of ``term``: another leader's may have taken the proposed one's place."""
+        """Complete a proposal whose index holds an entry of ``term``. Another leader may have overwritten the entry."""
         end = 0
         for request in proposal.requests:
             begin, end = end, end + len(request.asked.keys)
@@ -124,7 +125,7 @@ class Requests:
                 self._fail(request, NoQuorum(message), now, out)
 
     def read(self, request: Request, now: float, output: Output, out: Effects) -> None:
-        """Answer a read from what is applied here; what has expired is removed before."""
+        """Serve a read from the applied state. Expired records are removed before the response is sent."""
         if request.number not in self.open:
             return
         number, group = request.asked.group, self._replicas.groups[request.asked.group]
@@ -142,21 +143,21 @@ class Requests:
         self._settle(request, answers, group.log.term, now, out)
 
     def _yields_to_intact_replica(self, group: Group, now: float, output: Output) -> bool:
-        """Report that a read met corruption, and return whether another replica is about to lead the group."""
+        """Report that a read encountered corruption, and return whether another replica is about to lead the group."""
         self._replicas.corrupt.suspect(group.number)
         return self._replicas.leaderships.give_way(group.number, now, output) or not group.takes_proposals(now)
 
     def lost_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
-        """Look for another leader for reads that this node cannot answer any more."""
+        """Dispatch reads again that this node can no longer serve as the leader."""
         for request in requests:
             if request.number in self.open:
                 self._dispatch(request, now, output, out)
 
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, output: Output, out: Effects) -> None:
-        """Take the leader's answer, or that it is none.
+        """Handle the response to a forwarded request, which holds either the results or a redirect.
 
         Raises:
-            PeerProtocolError: the answer is not one to what was asked.
+            PeerProtocolError: The response does not match the request.
         """
         request = self._forwarded.get(head.batch)
         if request is None or request.peer != peer:
@@ -179,7 +180,7 @@ class Requests:
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
 
     def moved(self, number: int, now: float, output: Output, out: Effects) -> None:
-        """Take note that this node has no replica of a group any more."""
+        """Fail or redispatch the requests for a group whose replica has left this node."""
         for request in [each for each in self.open.values() if each.asked.group == number]:
             if request.phase is Phase.PROPOSED and request.is_write:
                 self._fail(request, _unknown("the replica has moved to another node"), now, out)
@@ -188,7 +189,7 @@ class Requests:
                 self._dispatch(request, now, output, out)
 
     def links_lost(self, peers: Sequence[NodeIndex], now: float, output: Output, out: Effects) -> None:
-        """Ask somebody else for reads; what became of writes is unknown."""
+        """Retry the reads that were forwarded to ``peers``. Forwarded writes fail, because their outcome is unknown."""
         for batch, request in list(self._forwarded.items()):
             if request.peer in peers:
                 del self._forwarded[batch]
@@ -200,7 +201,7 @@ class Requests:
                     self._dispatch(request, now, output, out)
 
     def sweep(self, now: float, output: Output, out: Effects) -> None:
-        """Give up what is past its deadline or without hope; try again what waits."""
+        """Fail the requests that have timed out or whose group has long had no leader, and retry the waiting ones."""
         for request in list(self.open.values()):
             if now >= request.deadline:
                 self._give_up(request, "the deadline passed", now, out)
@@ -211,7 +212,7 @@ class Requests:
                 self._give_up(request, "too few members of the partition can be reached", now, out)
 
     def proposed(self) -> int:
-        """Return the number of entries that wait for a majority."""
+        """Return the number of requests whose entries are waiting for a majority."""
         return sum(request.phase is Phase.PROPOSED for request in self.open.values())
 
     def _dispatch(self, request: Request, now: float, output: Output, out: Effects) -> None:
@@ -230,7 +231,7 @@ class Requests:
         elif request.is_from_peer:
             self._send_back(request, group.leader if group.leader != self._me else None, now, out)
         elif self._is_hopeless(number, now):
-            # The link to the leader alone may be cut.
+            # A network partition may affect only the link to the leader.
             self._forward_to_member(request, now, out)
 
     def _can_pass_on(self, request: Request, leader: NodeIndex | None) -> bool:
@@ -247,13 +248,13 @@ class Requests:
             self._writes.setdefault(asked.group, []).append(request)
 
     def propose(self, now: float, output: Output, out: Effects) -> None:
-        """Append what this tick's writes are in their groups' logs, in the order in which they came."""
+        """Append this tick's writes to their groups' logs, in order of arrival."""
         writes, self._writes = self._writes, {}
         for number, found in writes.items():
             group = self._replicas.groups[number]
             requests = [request for request in found if request.number in self.open]
             if not group.takes_proposals(now):
-                # It has heard of another leader since.
+                # This node has stopped accepting proposals since the writes arrived.
                 for request in requests:
                     self._dispatch(request, now, output, out)
             elif requests:
@@ -270,7 +271,7 @@ class Requests:
                     self._fail(request, Corrupt(str(error)), now, out)
             return
         except ReadOnly as error:
-            # Nothing was written, and another member may have room.
+            # Nothing was written, and another member may have free disk space.
             gives_way = self._replicas.leaderships.give_way(group.number, now, output)
             for request in requests:
                 if not gives_way:
@@ -293,7 +294,7 @@ class Requests:
         asked = [owner for owner in owners if reachable >> owner & 1]
         hint = NodeIndex(self._hints.get(request.asked.group, -1))
         if asked:
-            # Where the leader cannot be reached from here, another member may pass the operations on.
+            # If this node cannot reach the leader, another member may relay the operations.
             relays = hint not in asked and (hint >= 0 or self._me in owners)
             self._forward(request, hint if hint in asked else asked[0], now, out, relays=relays)
         else:
@@ -304,7 +305,7 @@ class Requests:
         request.phase, request.peer = Phase.FORWARDED, peer
         self._forwarded[batch] = request
         left_ms = max(1, int((request.deadline - now) * 1000))
-        # Members of an earlier version would take an increment for something else.
+        # Increments have their own frame kind, because earlier versions would misread them in a FORWARD.
         kind = frames.INCREMENT if request.asked.kind == "incr" else frames.FORWARD
         head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
         out.send_peer(peer, head + request.asked.encode(left_ms, relays))

@@ -1,4 +1,4 @@
-"""What a leader reads from its data once the others have confirmed it: keys, or a part of a partition."""
+"""Executes gets and scans on the local data, for a confirmed leader or for a stale read."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SCAN_BYTES = 1 << 20
 
 
 def read_here(engine: Engine, asked: Asked, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
-    """Answer a ``get`` or a ``scan``, or that what was asked for is damaged; also return keys that have expired."""
+    """Execute a ``get`` or a ``scan``, and return the results and the expired keys. Corruption is an error result."""
     expired: list[bytes] = []
     try:
         if asked.kind == "get":
@@ -37,9 +37,9 @@ def read_here(engine: Engine, asked: Asked, wall_ms: int) -> tuple[list[Answer],
 def _scan(
     engine: Engine, start: bytes, prefix: bytes, limit: int, wall_ms: int, expired: list[bytes]
 ) -> tuple[int, list[bytes]]:
-    """Return keys, values and what is left of their time in turn, from ``start`` on, and whether these are all.
+    """Scan from ``start``. Return whether the partition is exhausted, and a flat list of keys, values and TTLs.
 
-    The time is a u64 in ms, or empty where the value lives on.
+    A TTL is the remaining time in ms as a u64, or empty if the value never expires.
     """
     first = start[:ENGINE_HEAD_BYTES] + prefix
     found: list[bytes] = []

@@ -1,10 +1,11 @@
-"""Linearizable gets from this node's own replica, leader or not, after one round trip for all groups of a tick.
+"""Linearizable gets from the local replica, whether leader or follower. All groups in a tick share one round trip.
 
-Of up to three replicas, the leader and any other one are a majority. Where both are in the same term after a read has
-come, no later leader was elected before it, and the leader's commit index covers every acknowledged write. So a
-follower asks its leader, a leader its followers, and the data here answer once they are applied up to that index.
+In a group of up to three replicas, the leader and any other replica form a majority. If both are in the same term after
+a read has arrived, no later leader was elected before the read. The leader's commit index then covers every
+acknowledged write. A follower therefore asks its leader, and a leader asks its followers. The local replica serves the
+read once it has applied its log up to that index.
 
-Whatever does not go this way is handed back, to be sent to the leader as writes are (:mod:`.requests`).
+Reads that cannot take this path fall back to the leader, like writes (see :mod:`.dispatch`).
 
 Source: Ongaro's thesis, 6.4 (ReadIndex); PEER_PROTOCOL.md, "CP frames".
 """
@@ -32,14 +33,14 @@ _MOST_REPLICAS = 3
 _PATIENCE_SECONDS = 0.5
 
 HandBack = Callable[[RequestColumns, float, float, Effects], None]
-"""Given gets that are not answered here, when they came, and the time."""
+"""Called with gets that cannot be served locally, their arrival time, and the current time."""
 
 
 @dataclass(slots=True)
 class _Gets:
     """Gets in ``groups`` that any one of ``peers`` can confirm.
 
-    Once one has, ``indexes`` says how far each group must be applied, and ``wall_ms`` is the leader's clock.
+    After the confirmation, ``indexes`` holds each group's read index, and ``wall_ms`` holds the leader's clock.
     """
 
     columns: RequestColumns
@@ -52,9 +53,12 @@ class _Gets:
 
 
 class LocalReads:
-    """``asked`` has gets that wait for a peer's word, ``confirmed`` those that wait for this node's data.
+    """Serves gets from the local replicas with ReadIndex.
 
-    ``able`` has the peers (bits) that have said on their present link that they know READ_INDEX.
+    Attributes:
+        awaiting_confirmation: The gets that are waiting for a peer's response.
+        confirmed: The gets that are waiting for the local replica to catch up.
+        capable_peers: A bitmask of the peers that have announced READ_INDEX support on their current link.
     """
 
     def __init__(
@@ -73,7 +77,7 @@ class LocalReads:
         self.able = 0
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
-        """Take gets; ``keys`` are their engine keys."""
+        """Start a batch of gets. ``keys`` holds their engine keys."""
         usable = 0 if self._replicas.leaderships.is_witness else self.able & self._links.reachable()
         shares: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
         for number, places in by_group(keys, self._topology.raft_group_of).items():
@@ -92,7 +96,7 @@ class LocalReads:
                 out.send_peer(peer, frame)
 
     def _confirmers(self, number: int, usable: int) -> tuple[NodeIndex, ...]:
-        """Return those among ``usable`` (bits) of which each can confirm a read here."""
+        """Return the peers in the bitmask ``usable`` that can each confirm a local read."""
         group = self._replicas.groups.get(number)
         if group is None or group.leader is None or len(self._topology.raft_voters[number]) > _MOST_REPLICAS:
             return ()
@@ -101,10 +105,10 @@ class LocalReads:
         return tuple(sorted([peer for peer in group.lead.followers if usable >> peer & 1]))
 
     def serve(self, peer: NodeIndex, batch: int, payload: bytes, out: Effects) -> None:
-        """Tell a peer where this node stands in some groups.
+        """Send a peer this node's term and commit index for the requested groups.
 
         Raises:
-            PeerProtocolError: the payload names no groups.
+            PeerProtocolError: The payload is not a list of group numbers.
         """
         told, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
         for number in _numbers(payload):
@@ -112,10 +116,10 @@ class LocalReads:
         out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, told))
 
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
-        """Take a peer's word.
+        """Handle a peer's READ_INDEX_ANSWER.
 
         Raises:
-            PeerProtocolError: it is not about the groups that were asked for.
+            PeerProtocolError: The response does not match the requested groups.
         """
         gets = self.asked.get(head.batch)
         if gets is None or peer not in gets.peers:
@@ -133,7 +137,7 @@ class LocalReads:
             self._hand_back(gets.columns, gets.begun, now, out)
 
     def _read_index(self, number: int, term: int, commit: int) -> int:
-        """Return how far a group must be applied here, by another replica's standing; 0 where that proves nothing."""
+        """Return a group's read index from a peer's term and commit index, or 0 if they do not confirm the read."""
         group = self._replicas.groups.get(number)
         own_term, own_commit = _standing(group)
         if group is None or own_term != term:
@@ -145,7 +149,7 @@ class LocalReads:
         return commit or own_commit
 
     def finish(self, now: float, output: Output, out: Effects) -> None:
-        """Answer confirmed gets, but for those whose entries are still on their way to the disk here."""
+        """Serve the confirmed gets, except those whose entries are not durable on this node yet."""
         confirmed, self.confirmed = self.confirmed, []
         for gets in confirmed:
             self._finish(gets, now, output, out)
@@ -176,13 +180,16 @@ class LocalReads:
             return
         found = [read_record(record, gets.wall_ms) for record in records]
         if found.count((0, [])) > records.count(None):
-            # Before anybody is told that a value has expired, the leader has it removed.
+            # The leader must remove an expired value before it is reported as absent.
             self._hand_back(gets.columns, gets.begun, now, out)
         else:
             self._calls.succeed(gets.columns, found, now - gets.begun, out)
 
     def sweep(self, now: float, out: Effects, *, everything: bool = False) -> None:
-        """Hand back what has waited for long; ``everything`` where links, members or this node's log have changed."""
+        """Send gets that have waited too long to the leader instead.
+
+        ``everything`` does so for all gets. It is set when the links, the members or this node's log have changed.
+        """
 
         def stays(gets: _Gets) -> bool:
             seconds = min(_PATIENCE_SECONDS, gets.columns.options.deadline_ms * DEADLINE_SHARE / 1000)
@@ -199,7 +206,10 @@ class LocalReads:
 
 
 def _standing(group: Group | None) -> tuple[int, int]:
-    """Return a voter's term, and its commit index if it leads and has committed in that term; zeros otherwise."""
+    """Return a replica's term and commit index.
+
+    Both are 0 for a learner. The commit index is 0 unless the replica leads and has committed an entry in its term.
+    """
     if group is None or group.log.learner:
         return 0, 0
     return group.log.term, group.commit if group.lead is not None and group.commit >= group.lead.start else 0

@@ -1,4 +1,4 @@
-"""Operations on one Raft group that wait for their answers; :mod:`.requests` has the phases."""
+"""The state of an in-flight request to one Raft group. :mod:`.dispatch` describes the phases."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvbus.core.types import NodeIndex
 from kvbus_modes.cp.frames import Answer, Asked, Moved
 
 Reply = Callable[[Sequence[Answer] | Moved, int, float, Effects], None]
-"""Given the answers and the leader's term; ``Moved`` only where the request came from a peer."""
+"""Called with the results and the leader's term. Only a request from a peer can receive ``NotLeader``."""
 
 
 class Phase(Enum):
-    """Where a request is."""
+    """The stage that a request has reached."""
 
     WAITING = "waiting"
     PROPOSED = "proposed"
@@ -23,7 +23,7 @@ class Phase(Enum):
 
 
 class Request:
-    """Operations on different keys of one Raft group. ``refused`` are the owners (bits) that know of no leader."""
+    """Operations on one Raft group. ``refused`` is a bitmask of the owners that reported having no leader."""
 
     __slots__ = (
         "answers",
@@ -46,11 +46,11 @@ class Request:
         self.reply = reply
         self.is_from_peer = is_from_peer
         self.phase = Phase.WAITING
-        # Of a read that waits for the removal of what has expired, and of increments: what they come to if their entry
-        # is applied.
+        # Precomputed results, which are returned if the request's entry is applied. They are set for increments, and
+        # for a read that waits for the removal of expired records.
         self.answers: list[Answer] | None = None
         self.peer: NodeIndex | None = None
         self.refused = 0
         self.retry_at = 0.0
-        # Whether it must not be done twice.
+        # A write must not be executed twice.
         self.is_write = asked.kind in ("put", "incr")

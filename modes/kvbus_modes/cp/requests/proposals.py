@@ -1,4 +1,4 @@
-"""From the writes that a leader has taken in one tick to entries of their group's log."""
+"""Turns the writes that a leader has received in one tick into Raft log entries."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from kvbus_modes.cp.requests.counters import Ahead, increments
 from kvbus_modes.cp.requests.pending import Request
 
 _SHARED_BYTES = 1 << 20
-"""The most that keys and values of an entry of several requests come to."""
+"""The maximum total size of the keys and values in an entry that combines several requests."""
 
 
 @dataclass(slots=True)
 class Proposal:
-    """The requests that wait for one entry of ``term``, in the order of its keys.
+    """The requests that wait for one entry of ``term``, in the order of the entry's keys.
 
-    One that ``is_blind`` writes whatever is there: its outcome is known before it is applied.
+    ``is_blind`` means that all writes are unconditional, so their outcome is known before the entry is applied.
     """
 
     term: int
@@ -31,10 +31,10 @@ class Proposal:
 def proposed(
     requests: Sequence[Request], log: GroupLog, engine: Engine, time_ms: int
 ) -> tuple[list[bytes], list[Proposal]]:
-    """Return the entries that are to follow in ``log``, and who waits for each; increments get their ``answers``.
+    """Return the entries to append to ``log`` and a proposal for each. This also sets the ``answers`` of increments.
 
     Raises:
-        CorruptionError: a counter's record is damaged.
+        CorruptionError: A counter's record is corrupt.
     """
     if (shared := _shared(requests, time_ms)) is not None:
         return [shared.encode()], [Proposal(log.term, requests, shared.is_blind)]
@@ -55,7 +55,10 @@ def proposed(
 
 
 def _shared(requests: Sequence[Request], time_ms: int) -> Change | None:
-    """Return one change for all of them; None where one counts, a key comes twice, or they do not fit together."""
+    """Combine requests into one change.
+
+    Return None if a request is an increment, the TTLs differ, a key is repeated, or the change would be too large.
+    """
     ttl_ms = requests[0].asked.ttl_ms
     keys: list[bytes] = []
     values: list[bytes | None] = []

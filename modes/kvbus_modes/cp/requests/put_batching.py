@@ -1,4 +1,4 @@
-"""Under load, clients' puts wait a moment for more: frames, entries and syncs cost the same for few as for many."""
+"""Batching of puts under load. A frame, a log entry and an fsync cost about the same for few puts as for many."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ from math import inf
 from kvbus.core.request import Options, RequestColumns
 
 _BUSY_PUTS = 32
-"""With fewer under way nothing waits."""
+"""Puts are not delayed while fewer than this many are in flight."""
 _TIMES = 2.5
 _LONGEST_SECONDS = 0.01
 
 
 class Gathering:
-    """Puts that have waited ``since`` then: until they far outnumber those under way, and ``due_at`` at the latest."""
+    """Delays puts until they far outnumber the puts in flight, or until ``due_at``.
+
+    ``since`` is the arrival time of the oldest put in the batch.
+    """
 
     def __init__(self) -> None:
         self._columns: dict[tuple[str, Options], RequestColumns] = {}
@@ -21,7 +24,6 @@ class Gathering:
         self.since = self.due_at = inf
 
     def add(self, columns: RequestColumns, now: float) -> None:
-        """Take puts."""
         if not self._count:
             self.since, self.due_at = now, now + _LONGEST_SECONDS
         self._count += len(columns.keys)
@@ -30,7 +32,7 @@ class Gathering:
             gathered.extend(columns)
 
     def take(self, under_way: int, now: float) -> list[RequestColumns]:
-        """Return all, if their turn has come beside so many that are ``under_way``."""
+        """Return all batched puts if they are due. ``under_way`` is the number of puts in flight."""
         if under_way >= _BUSY_PUTS and self._count < _TIMES * under_way and now < self.due_at:
             return []
         found, self._columns, self._count, self.due_at = list(self._columns.values()), {}, 0, inf

@@ -1,4 +1,4 @@
-"""Scans: one partition after the other, in the order of the ring; each read at its leader, a stale one here."""
+"""Scans, which read the partitions in ring order. Each is read at its leader, unless a stale read is allowed."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import Answer, Asked, Found, Moved
 
 _PAGE_SHARE = 0.5
-"""A page ends at this part of its deadline, with what it has."""
+"""The fraction of its deadline after which a page is returned with the keys found so far."""
 _PAGE_BYTES = 1 << 20
 _OWN_PARTITIONS = 64
-"""How many partitions a node reads in one go from its own data: it answers nobody else meanwhile."""
+"""The maximum number of partitions read locally for one page. The node serves no other requests meanwhile."""
 
 Ask = Callable[[Asked, Callable[[Sequence[Answer] | Moved, int, float, Effects], None], float, Effects], None]
 ReadOwn = Callable[[Asked, float, Effects], Sequence[Answer] | None]
@@ -26,7 +26,7 @@ End = Callable[[ScanRequest, ClientError | None, float, float, Effects], None]
 
 
 class Page(NamedTuple):
-    """What a scan has found so far."""
+    """The results that a scan has collected so far."""
 
     request: ScanRequest
     keyspace: Keyspace
@@ -37,16 +37,20 @@ class Page(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a scan goes on: a partition, and the key after the last one."""
+    """The position at which a scan continues: a partition, and the successor of the last key returned."""
 
     partition: int
     after: bytes
 
 
 class Scans:
-    """``ask`` sends a read to a partition's leader, ``read_own`` answers one from this node's data, if that will do.
+    """Executes scans page by page.
 
-    ``end`` answers the client. ``group_of`` has each partition's Raft group.
+    Args:
+        group_of: The Raft group of each partition.
+        ask: Sends a read to a partition's leader.
+        read_own: Serves a read from the local replica, or returns None if it cannot.
+        end: Replies to the client.
     """
 
     def __init__(self, group_of: Sequence[int], ask: Ask, read_own: ReadOwn, end: End) -> None:
@@ -56,10 +60,10 @@ class Scans:
         self._end = end
 
     def start(self, request: ScanRequest, keyspace: Keyspace, now: float, out: Effects) -> None:
-        """Begin a page after the request's cursor.
+        """Start a page after the request's cursor.
 
         Raises:
-            BadRequest: the cursor is none of this cluster's.
+            BadRequest: The cursor is malformed or does not belong to this cluster.
         """
         cursor = request.cursor if request.cursor is not None else pack(">H", request.next_partition(0))
         try:
@@ -71,7 +75,7 @@ class Scans:
         self._go_on(Page(request, keyspace, now, [], [], []), Place(partition, cursor[2:]), now, out)
 
     def _go_on(self, page: Page, place: Place, now: float, out: Effects) -> None:
-        """Read from ``place`` on, until a leader has to be asked or the page is complete."""
+        """Read from ``place`` until the page is complete or a request to a leader is needed."""
         for _ in range(_OWN_PARTITIONS):
             asked = self._asked(page, place, now)
             answers = self._read_own(asked, now, out) if page.request.options.stale else None
@@ -105,7 +109,7 @@ class Scans:
             self._go_on(page, place, now, out)
 
     def _add(self, page: Page, place: Place, answer: Found) -> Place:
-        """Put what was found into the page; return where to go on."""
+        """Add results to the page, and return the position at which to continue."""
         is_whole, found = answer
         page.keys.extend(key[ENGINE_HEAD_BYTES:] for key in found[::3])
         page.values.extend([value] for value in found[1::3])
