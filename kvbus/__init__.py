@@ -1,6 +1,6 @@
-"""kvbus: a distributed key-value store over ZeroMQ, that stays available and says what it does.
+"""kvbus is a distributed, highly available key-value store built on ZeroMQ.
 
-``Client``, ``AsyncClient`` and the error tree are loaded on first use, so that ``import kvbus`` costs next to nothing::
+``Client``, ``AsyncClient`` and the exceptions are imported on first use, which keeps ``import kvbus`` fast::
 
     from kvbus import Client
 
@@ -78,7 +78,7 @@ _CLIENT = frozenset({"AsyncClient", "Client", "GetReply", "PutReply", "Siblings"
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name on its first use."""
+    """Import a public name on first use."""
     if name not in __all__:
         raise AttributeError(f"module 'kvbus' has no attribute {name!r}")
     home = "kvbus.client" if name in _CLIENT else "kvbus.errors"

@@ -1,13 +1,13 @@
-"""The one exception tree of kvbus.
+"""The exception hierarchy of kvbus.
 
 ::
 
     KvbusError
-    ├── ConfigError                     a setting or a data directory is wrong; the message names the fix
-    ├── CorruptionError                 stored bytes fail their checks (path, offset)
+    ├── ConfigError                     a setting or a data directory is invalid
+    ├── CorruptionError                 stored data failed an integrity check (path, offset)
     ├── PeerProtocolError               a peer sent bytes that PEER_PROTOCOL.md does not allow
-    ├── WorkerDied                      the process beside a node ended in the middle of a job
-    ├── HistoryError                    a recorded history breaks its format (docs/HISTORIES.md)
+    ├── WorkerDied                      a node's worker process exited during a job
+    ├── HistoryError                    a recorded history is malformed (docs/HISTORIES.md)
     └── ClientError                     an operation failed (code, definite, details)
         ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized
         ├── NoQuorum                    required, alive
@@ -15,9 +15,9 @@
         ├── Conflict, SessionExpired, TooManySiblings, StaleEpoch
         ├── Overloaded                  retry_after_ms
         ├── ReadOnly, Corrupt, ShuttingDown, Internal
-        └── Unreachable                 no node could be reached; never sent (kvbus.client)
+        └── Unreachable                 the request was not sent to any node (kvbus.client)
 
-``definite`` is true when nothing was applied and nothing will be; false when the outcome is unknown.
+``definite`` is true if nothing was applied and nothing will be. It is false if the outcome is unknown.
 Source: PROTOCOL.md, "Error codes".
 """
 
@@ -28,17 +28,20 @@ from typing import ClassVar, Self
 
 
 class KvbusError(Exception):
-    """Base of everything that kvbus raises on purpose."""
+    """The base class of all exceptions that kvbus raises deliberately."""
 
 
 class ConfigError(KvbusError):
-    """A setting, a command-line argument or a data directory is wrong; the message names the fix."""
+    """A setting, a command-line argument or a data directory is invalid. The message says how to fix it."""
 
 
 class CorruptionError(KvbusError):
-    """Stored bytes fail their checks.
+    """Stored data failed an integrity check.
 
-    ``path`` names the file, ``offset`` the byte at which the damage was found, ``message`` what it is.
+    Args:
+        message: A description of the corruption.
+        path: The corrupt file.
+        offset: The byte offset at which the corruption was found.
     """
 
     def __init__(self, message: str, path: str, offset: int) -> None:
@@ -48,7 +51,7 @@ class CorruptionError(KvbusError):
         self.offset = offset
 
     def __reduce__(self) -> tuple[type[CorruptionError], tuple[str, str, int]]:
-        """Let it be told from one process to another: an exception is made again out of its arguments."""
+        """Support pickling, so that the error can be passed between processes."""
         return type(self), (self.message, self.path, self.offset)
 
 
@@ -57,17 +60,21 @@ class PeerProtocolError(KvbusError):
 
 
 class WorkerDied(KvbusError):
-    """The process that works beside a node ended in the middle of a job; how far it came is unknown."""
+    """A node's worker process exited during a job. The job may have been partly done."""
 
 
 class HistoryError(KvbusError):
-    """A recorded history breaks its format (docs/HISTORIES.md); the message names the line and the fix."""
+    """A recorded history is malformed (see docs/HISTORIES.md). The message names the line and the fix."""
 
 
 class ClientError(KvbusError):
-    """An operation failed with one of the protocol's error codes.
+    """An operation failed with one of the protocol's error codes, which ``code`` contains.
 
-    ``details`` holds the further fields of the protocol's error map (``required``, ``alive``, ``cause`` …).
+    Args:
+        message: A description of the failure.
+        definite: True if nothing was applied and nothing will be, or False if the outcome is unknown. None selects the
+            default of the error class.
+        details: The additional fields of the protocol's error map, such as ``required``, ``alive`` and ``cause``.
     """
 
     code: ClassVar[str] = "internal"
@@ -82,22 +89,23 @@ class ClientError(KvbusError):
         self.details: dict[str, object] = dict(details or {})
 
     def as_answer(self) -> Self:
-        """Return it as an answer to be kept: without the frames it was raised in.
+        """Clear the traceback and the chained exceptions, and return this error so that it can be stored as a reply.
 
-        They hold all that came in the same turn, and among it what the answer is kept in: a cycle.
+        The traceback's frames refer to all input of the same tick, including the object that stores the reply. Keeping
+        them would create a reference cycle.
         """
         self.__traceback__ = self.__cause__ = self.__context__ = None
         return self
 
 
 class BadRequest(ClientError):
-    """The request breaks the protocol; correct it and send it again."""
+    """The request violates the protocol. Correct it before you send it again."""
 
     code = "bad_request"
 
 
 class TooLarge(ClientError):
-    """A key, value, batch or reply is over its limit (see ``limits`` in the reply to ``hello``)."""
+    """A key, value, batch or reply exceeds its size limit. See ``limits`` in the reply to ``hello``."""
 
     code = "too_large"
 
@@ -115,32 +123,32 @@ class UnknownKeyspace(ClientError):
 
 
 class Unsupported(ClientError):
-    """The keyspace's mode does not have this operation or option, or a member's version does not."""
+    """The keyspace's mode, or the version that a member runs, does not support this operation or option."""
 
     code = "unsupported"
 
 
 class Unauthorized(ClientError):
-    """The client key's role does not allow this operation."""
+    """The client has no valid credentials, or its role does not allow this operation."""
 
     code = "unauthorized"
 
 
 class NoQuorum(ClientError):
-    """Too few replicas can be reached for what was demanded (``required``, ``alive``)."""
+    """Too few replicas are reachable for the quorum. ``details`` contains ``required`` and ``alive``."""
 
     code = "no_quorum"
 
 
 class RequestTimeout(ClientError):
-    """No outcome within the deadline; a write may still have been or be applied (``cause``)."""
+    """The request timed out. A write may have been applied or may still be. ``details`` contains ``cause``."""
 
     code = "timeout"
     definite_by_default = False
 
 
 class Conflict(ClientError):
-    """The revision differs from the expected one (``rev``)."""
+    """The key's revision is not the expected one. ``details["rev"]`` contains the current revision."""
 
     code = "conflict"
 
@@ -152,43 +160,43 @@ class SessionExpired(ClientError):
 
 
 class TooManySiblings(ClientError):
-    """The put would leave more siblings than the cap; read, resolve and write with the context."""
+    """The put would exceed the sibling limit. Read the key, merge its values and write with the context."""
 
     code = "too_many_siblings"
 
 
 class Overloaded(ClientError):
-    """The node sheds load; try again after ``retry_after_ms``."""
+    """The node is shedding load. Retry after ``details["retry_after_ms"]`` milliseconds."""
 
     code = "overloaded"
 
 
 class StaleEpoch(ClientError):
-    """The request was routed by a topology older than the receiver's."""
+    """The request was routed with an older topology than the receiving node has."""
 
     code = "stale_epoch"
 
 
 class ReadOnly(ClientError):
-    """The node takes no writes because there is no room: most often its disk is full."""
+    """The node rejects writes because it has run out of a resource, usually disk space."""
 
     code = "read_only"
 
 
 class Corrupt(ClientError):
-    """The stored record is damaged on every replica that was asked."""
+    """The stored record is corrupt on every replica that was queried."""
 
     code = "corrupt"
 
 
 class ShuttingDown(ClientError):
-    """The node is stopping; ask another one."""
+    """The node is shutting down. Send the request to another node."""
 
     code = "shutting_down"
 
 
 class Internal(ClientError):
-    """The node failed in a way it did not foresee; the outcome is unknown."""
+    """The node failed unexpectedly. The outcome of the operation is unknown."""
 
     code = "internal"
     definite_by_default = False
@@ -198,9 +206,14 @@ _BY_CODE: dict[str, type[ClientError]] = {kind.code: kind for kind in ClientErro
 
 
 def error_from_map(error: Mapping[str, object]) -> ClientError:
-    """Build the typed error from a protocol error map ``{code, message, definite, …}``.
+    """Convert a protocol error map to an exception.
 
-    An unknown code becomes :class:`ClientError` itself, so that a newer server does not break an older client.
+    Args:
+        error: The map ``{code, message, definite, …}`` from a reply.
+
+    Returns:
+        An instance of the class for that code. An unknown code gives a plain :class:`ClientError`, so that a newer
+            server does not break an older client.
     """
     code = str(error.get("code", "internal"))
     details = {name: value for name, value in error.items() if name not in ("code", "message", "definite")}

@@ -1,8 +1,13 @@
-"""Finds modes and engines: a built-in table first, so that a bare checkout works, then the entry points.
+"""Plug-in discovery for modes and storage engines.
 
-Entry-point groups: ``kvbus.modes`` (an object like :class:`kvbus.ports.mode.ModePlugin`), ``kvbus.storage`` (a
-function like :class:`kvbus.ports.engine.OpenEngine`) and ``kvbus.storage_tools`` (an object like
-:class:`kvbus.ports.engine_tools.EngineTools`). This is the only place that knows a plug-in by name.
+Built-in plug-ins are looked up first, so that a checkout works without being installed. Other plug-ins are found
+through these entry-point groups:
+
+- ``kvbus.modes``: an object that implements :class:`kvbus.ports.mode.ModePlugin`.
+- ``kvbus.storage``: a function that implements :class:`kvbus.ports.engine.OpenEngine`.
+- ``kvbus.storage_tools``: an object that implements :class:`kvbus.ports.engine_tools.EngineTools`.
+
+No other module in ``kvbus`` refers to a plug-in by name.
 """
 
 from __future__ import annotations
@@ -26,45 +31,49 @@ def mode_plugin(name: str) -> ModePlugin:
     """Return the mode called ``name``.
 
     Raises:
-        ConfigError: there is none; the message lists those there are.
+        ConfigError: No such mode is installed. The message lists the installed modes.
     """
     return cast("ModePlugin", _find("kvbus.modes", _MODES, name, "mode"))
 
 
 def token_clock(mode: str, token: bytes) -> dict[int, int]:
-    """Count the events that a version token covers, by server short id; none where the mode's tokens name none.
+    """Count the events that a version token covers, by server short id.
+
+    The result is empty if the mode's tokens do not identify events.
 
     Raises:
-        ConfigError: there is no such mode.
+        ConfigError: No such mode is installed.
     """
     plugin = mode_plugin(mode)
     return plugin.clock(token) if isinstance(plugin, VersionedPlugin) else {}
 
 
 def token_dots(mode: str, token: bytes) -> Sequence[tuple[int, int, int, int]]:
-    """List a version token's runs of events, as :meth:`VersionedPlugin.dots`; none where the mode's tokens name none.
+    """List the runs of events in a version token, as :meth:`VersionedPlugin.dots` does.
+
+    The result is empty if the mode's tokens do not identify events.
 
     Raises:
-        ConfigError: there is no such mode.
+        ConfigError: No such mode is installed.
     """
     plugin = mode_plugin(mode)
     return plugin.dots(token) if isinstance(plugin, VersionedPlugin) else []
 
 
 def engine_plugin(name: str) -> OpenEngine:
-    """Return the function that opens an engine of the kind ``name``.
+    """Return the function that opens the storage engine called ``name``.
 
     Raises:
-        ConfigError: there is none; the message lists those there are.
+        ConfigError: No such engine is installed. The message lists the installed engines.
     """
     return cast("OpenEngine", _find("kvbus.storage", _ENGINES, name, "engine"))
 
 
 def engine_tools(name: str) -> EngineTools:
-    """Return what looks at the files of an engine of the kind ``name``.
+    """Return the tools that inspect the files of the storage engine called ``name``.
 
     Raises:
-        ConfigError: there is nothing that does; the message lists the engines for which there is.
+        ConfigError: The engine has no tools. The message lists the engines that do.
     """
     return cast("EngineTools", _find("kvbus.storage_tools", _ENGINE_TOOLS, name, "inspection of the files of engine"))
 

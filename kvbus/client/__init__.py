@@ -1,6 +1,6 @@
-"""The client library: one pure machine, a blocking shell and an asyncio shell.
+"""The client library: a blocking client and an asyncio client that share one pure state machine.
 
-Names are loaded on first use, so that the blocking client never pays for asyncio::
+Names are imported on first use, so that the blocking client does not have to import asyncio::
 
     from kvbus.client import Client
 
@@ -34,7 +34,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name on its first use."""
+    """Import a public name on first use."""
     if name not in _HOMES:
         raise AttributeError(f"module 'kvbus.client' has no attribute {name!r}")
     value: object = getattr(import_module(_HOMES[name]), name)

@@ -1,4 +1,4 @@
-"""What can fail in the client itself, beside the protocol's errors."""
+"""Errors that originate in the client and are not part of the protocol."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from kvbus.errors import ClientError, KvbusError
 
 
 class Siblings(KvbusError):
-    """The key holds several values that no write has reconciled; merge ``values`` and write with ``ctx``.
+    """The key has several concurrent values. Merge ``values`` and write the result with ``ctx``.
 
-    ``values`` are the siblings, ``ctx`` the context that covers them all.
+    Args:
+        values: The siblings.
+        ctx: The causal context that covers all of the siblings.
     """
 
     def __init__(self, values: Sequence[bytes], ctx: bytes | None) -> None:
@@ -23,6 +25,6 @@ class Siblings(KvbusError):
 
 
 class Unreachable(ClientError):
-    """No node took the request before its deadline: none could be reached, or too many others went before it."""
+    """The request was not sent before its deadline, because no node was reachable or too many requests were queued."""
 
     code = "unreachable"

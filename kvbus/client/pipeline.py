@@ -1,4 +1,4 @@
-"""Operations of the blocking client that are sent together."""
+"""Pipelines, which send several operations of the blocking client together."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ R = TypeVar("R", PutReply, GetReply, int)
 
 
 class _Piped(Operation):
-    """An operation of a pipeline. When that has run, only a ticket that was kept holds it."""
+    """An operation in a pipeline. After the pipeline has run, only its ticket refers to it."""
 
     __slots__ = ("__weakref__",)
 
 
 class Ticket(Generic[R]):
-    """What a pipeline returns for an operation: once the block has ended, it has the reply."""
+    """A handle for the result of a pipelined operation, which is available after the ``with`` block exits."""
 
     def __init__(self, operation: Operation, replies: Replies) -> None:
         self._operation = operation
         self._replies = replies
 
     def result(self) -> R:
-        """Return the reply.
+        """Return the operation's reply.
 
         Raises:
-            ClientError: the operation failed.
-            RuntimeError: the pipeline's block has not ended, or was left by an exception and nothing was sent.
+            ClientError: The operation failed.
+            RuntimeError: Nothing was sent, because the pipeline's block has not exited or was left by an exception.
         """
         outcome = self._operation.outcome
         if outcome is None:
@@ -48,11 +48,13 @@ class Ticket(Generic[R]):
 
 
 class Pipeline:
-    """Collects operations; the end of the ``with`` block sends all and waits for all.
+    """A batch of operations that are sent together when the ``with`` block exits.
 
-    On each key they take effect in their order; between keys order is free.
+    Create a pipeline with :meth:`Client.pipeline`. Exiting the block waits for all replies. If the block raises an
+    exception, nothing is sent.
 
-    An exception inside the block means that nothing is sent.
+    Operations on the same key take effect in the order in which they were added. Operations on different keys may take
+    effect in any order.
     """
 
     def __init__(
@@ -67,33 +69,84 @@ class Pipeline:
         self._raise_on_error = raise_on_error
         self._unread = unread
         self._operations: list[_Piped] = []
-        # All tickets hold this, which notices when they are gone and nobody has met an error.
+        # Every ticket refers to this object, so its finalizer detects that all tickets were discarded without an error
+        # being read.
         self._replies = Replies()
 
     def put(
         self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> Ticket[PutReply]:
-        """Put, as :meth:`Client.put`."""
+        """Queue a write. See :meth:`Client.put`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
+                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
+
+        Returns:
+            A ticket for the acknowledgement, whose ``ctx`` covers this write.
+        """
         return self._add(requests.put(_Piped, self._terms, key, value, ctx, options))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> Ticket[GetReply]:
-        """Get, as :meth:`Client.get`."""
+        """Queue a read. See :meth:`Client.get`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.GetOptions`.
+
+        Returns:
+            A ticket for the key's values and their context. ``values`` is empty if the key does not exist.
+        """
         operation = requests.get(_Piped, self._terms, key, options)
         self._operations.append(operation)
         return Ticket(operation, self._replies)
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> Ticket[PutReply]:
-        """Delete, as :meth:`Client.delete`."""
+        """Queue a deletion. See :meth:`Client.delete`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
+                all versions.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
+
+        Returns:
+            A ticket for the acknowledgement, whose ``ctx`` covers this deletion.
+        """
         return self._add(requests.delete(_Piped, self._terms, key, ctx, options))
 
     def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> Ticket[PutReply]:
-        """Write or delete at a revision, as :meth:`Client.cas`."""
+        """Queue a compare-and-swap. See :meth:`Client.cas`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The new value, or None to delete the key.
+            rev: The expected revision, from an earlier reply. 0 requires that the key does not exist.
+            **options: See :class:`~kvbus.client.api.options.CasOptions`.
+
+        Returns:
+            A ticket for the acknowledgement, whose ``rev`` is the new revision.
+        """
         return self._add(requests.cas(_Piped, self._terms, key, value, rev, options))
 
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
     ) -> Ticket[int]:
-        """Count, as :meth:`Client.incr`."""
+        """Queue an increment. See :meth:`Client.incr`.
+
+        Args:
+            key: The key. A missing key counts as 0.
+            by: The amount to add.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
+                increment is applied only once.
+            **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
+
+        Returns:
+            A ticket for the new number.
+        """
         operation = requests.incr(_Piped, self._terms, key, by, id, options)
         self._operations.append(operation)
         return Ticket(operation, self._replies)

@@ -1,4 +1,4 @@
-"""Reply bodies to typed replies. Source: PROTOCOL.md, "Reply"."""
+"""The reply classes, and their construction from reply bodies. Source: PROTOCOL.md, "Reply"."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ _DEFAULT_RETRY_MS = 20
 
 
 class PutReply(NamedTuple):
-    """A put or delete that was acknowledged.
+    """The acknowledgement of a write or a deletion.
 
-    ``ctx`` covers the write; hand it to the next put of the same key. ``degraded`` tells that fewer replicas than the
-    configured W took it, ``acks`` then how many did. ``receipt`` is there when it was asked for.
+    Attributes:
+        ctx: The causal context that covers the write. Pass it to the next put of the same key.
+        degraded: Whether fewer replicas than the configured W acknowledged the write.
+        acks: The number of replicas that acknowledged a degraded write.
+        receipt: The reply's consistency guarantee, if it was requested.
     """
 
     ctx: bytes | None
@@ -28,15 +31,21 @@ class PutReply(NamedTuple):
 
     @property
     def rev(self) -> int | None:
-        """Return the revision that the write has made, in a CP keyspace."""
+        """The revision that the write created in a CP keyspace, or None in an AP keyspace."""
         return getattr(self, "revision", None)
 
 
 class GetReply(NamedTuple):
-    """What a key holds: no value, one, or several siblings.
+    """The result of reading a key.
 
-    ``ctx`` covers all that was read, deletions too. ``degraded`` tells that fewer replicas than the configured R
-    answered, ``acks`` then how many did. ``receipt`` and ``explain`` are there when they were asked for.
+    Attributes:
+        values: The key's values. The list is empty if the key does not exist and has several items if the key has
+            siblings.
+        ctx: The causal context that covers all versions that were read, including deletions.
+        degraded: Whether fewer replicas than the configured R responded.
+        acks: The number of replicas that responded to a degraded read.
+        receipt: The reply's consistency guarantee, if it was requested.
+        explain: The path that the request took through the cluster, if it was requested.
     """
 
     values: list[bytes]
@@ -48,25 +57,25 @@ class GetReply(NamedTuple):
 
     @property
     def rev(self) -> int | None:
-        """Return the key's revision in a CP keyspace, for ``cas``; 0 where the key does not exist."""
+        """The key's revision in a CP keyspace, for use with ``cas``. It is 0 if the key does not exist."""
         return getattr(self, "revision", None)
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """Return for each value how many ms it has left, None where it does not expire; only asked for ``with_ttl``."""
+        """The remaining TTL of each value in ms. An item is None if it has no TTL or ``with_ttl`` was not set."""
         return getattr(self, "lives", None) or [None] * len(self.values)
 
     @property
     def ttl_ms(self) -> int | None:
-        """Return how many ms the one value has left; None where there is none, or it does not expire."""
+        """The remaining TTL of ``value`` in ms. It is None without a value, a TTL or the ``with_ttl`` option."""
         return self.ttls_ms[0] if self.value is not None else None
 
     @property
     def value(self) -> bytes | None:
-        """Return the one value, or None when there is none.
+        """The key's only value, or None if the key does not exist.
 
         Raises:
-            Siblings: there are several.
+            Siblings: The key has several values.
         """
         if len(self.values) > 1:
             raise Siblings(self.values, self.ctx)
@@ -74,7 +83,7 @@ class GetReply(NamedTuple):
 
 
 class RevisedPut(PutReply):
-    """Of a CP keyspace: the revision stands beside the fields, so that others do not pay for it."""
+    """A write reply from a CP keyspace. The revision is not a tuple field, so other replies do not pay for it."""
 
     revision: int
 
@@ -83,7 +92,7 @@ class RevisedPut(PutReply):
 
 
 class RevisedGet(GetReply):
-    """As :class:`RevisedPut`."""
+    """A read reply from a CP keyspace. The revision is stored outside the tuple, as in :class:`RevisedPut`."""
 
     revision: int
 
@@ -92,15 +101,18 @@ class RevisedGet(GetReply):
 
 
 class ExpiringGet(GetReply):
-    """As :class:`RevisedPut`, of a read that wants to know how long values live on."""
+    """A read reply with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
 
     lives: list[int | None]
 
 
 class ScanEntry(NamedTuple):
-    """A key that a scan met; ``values`` is empty unless values were asked for.
+    """One key returned by a scan.
 
-    ``degraded`` tells that too few replicas answered for its page to be surely complete.
+    Attributes:
+        key: The key.
+        values: The key's values. The list is empty unless ``with_values`` was set.
+        degraded: Whether too few replicas responded to guarantee that this entry's page is complete.
     """
 
     key: bytes
@@ -109,12 +121,12 @@ class ScanEntry(NamedTuple):
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """Return for each value how many ms it has left, None where it does not expire; only asked for ``with_ttl``."""
+        """The remaining TTL of each value in ms. An item is None if it has no TTL or ``with_ttl`` was not set."""
         return getattr(self, "lives", None) or [None] * len(self.values)
 
 
 class ExpiringEntry(ScanEntry):
-    """As :class:`RevisedPut`."""
+    """A scan entry with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
 
     lives: list[int | None]
 
@@ -122,7 +134,7 @@ class ExpiringEntry(ScanEntry):
 Outcome = PutReply | GetReply | int | Fields | ClientError
 
 
-# A named tuple's own constructor is a Python function around this one, twice as slow.
+# Call tuple.__new__ directly. A named tuple's constructor wraps it in Python and takes twice as long.
 _put_reply = cast("Callable[[tuple[object, ...]], PutReply]", partial(tuple[object, ...].__new__, PutReply))
 _get_reply = cast("Callable[[tuple[object, ...]], GetReply]", partial(tuple[object, ...].__new__, GetReply))
 
@@ -132,10 +144,10 @@ class MalformedReply(ValueError):
 
 
 def error_of(error: object) -> ClientError:
-    """Return the typed error of an error map.
+    """Convert a protocol error map to an exception.
 
     Raises:
-        MalformedReply: it is no map.
+        MalformedReply: ``error`` is not a map.
     """
     if not isinstance(error, Mapping):
         raise MalformedReply("an error is not a map")
@@ -143,18 +155,19 @@ def error_of(error: object) -> ClientError:
 
 
 def retry_after_ms(error: Overloaded) -> float:
-    """Return how long to wait before a refused operation is sent again."""
+    """Return how long to wait before retrying an operation that an overloaded node rejected."""
     asked = error.details.get("retry_after_ms")
     return asked if isinstance(asked, int | float) and asked >= 0 else _DEFAULT_RETRY_MS
 
 
 def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome]:
-    """Return one outcome for each of the ``count`` operations that a frame held, in their order.
+    """Return the outcomes of the ``count`` operations in a frame, in order.
 
-    ``packed`` tells a batch (``mget``, ``mput``) from a single operation; ``reply`` is the decoded body.
+    ``packed`` is true for a batch (``mget`` or ``mput``) and false for a single operation. ``reply`` is the decoded
+    body.
 
     Raises:
-        MalformedReply: the reply does not have the shape of an answer to this frame.
+        MalformedReply: The reply does not have the structure that this frame requires.
     """
     if reply.get("ok") is not True:
         return [error_of(reply.get("error")) for _ in range(count)]
@@ -171,7 +184,7 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
 
 
 def _revised(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
-    """Give each reply its revision."""
+    """Attach its revision to each reply."""
     revisions = _column(reply, "revs", len(found)) if packed else [reply.get("rev")]
     revised: list[Outcome] = []
     for outcome, revision in zip(found, revisions, strict=True):
@@ -184,7 +197,7 @@ def _revised(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]
 
 
 def _expiring(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
-    """Give each read's reply the times that its values have left."""
+    """Attach the remaining TTLs to each read reply."""
     columns = _column(reply, "ttls_ms", len(found)) if packed else [reply.get("ttls_ms")]
     for index, (outcome, lives) in enumerate(zip(found, columns, strict=True)):
         if isinstance(outcome, GetReply) and type(lives) is list:
@@ -230,7 +243,7 @@ def _token(token: object) -> bytes | None:
 
 
 def _column(reply: Fields, name: str, count: int) -> list[object]:
-    """Return a batch's column; a mode without contexts sends none."""
+    """Return one column of a batch reply. A mode without contexts omits ``ctxs``."""
     column = reply.get(name)
     if column is None and name == "ctxs":
         return [None] * count

@@ -1,4 +1,4 @@
-"""Where a cluster is: ``kvbus://host:port[,host:port…][/keyspace]``, or a list of node addresses."""
+"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace]``) and lists of node addresses."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
 
 
 class Endpoint(NamedTuple):
-    """``addresses`` in ZeroMQ's form (``tcp://host:port``), and the keyspace to use."""
+    """A parsed cluster URL: node addresses in ZeroMQ's form (``tcp://host:port``) and a keyspace."""
 
     addresses: tuple[str, ...]
     keyspace: str
 
 
 def parse_url(url: str) -> Endpoint:
-    """Parse a cluster's URL; the port is 7400 and the keyspace ``default`` where they are left out.
+    """Parse a cluster URL. The port defaults to 7400, and the keyspace defaults to ``default``.
 
     >>> parse_url("kvbus://db1:7400,db2/ledger")
     Endpoint(addresses=('tcp://db1:7400', 'tcp://db2:7400'), keyspace='ledger')
 
     Raises:
-        ConfigError: it is no such URL; the message shows the form.
+        ConfigError: The URL is malformed. The message shows the expected form.
     """
     if not url.startswith(_SCHEME):
         raise ConfigError(f"{url!r} does not start with {_SCHEME}; {_EXAMPLE}")
@@ -43,20 +43,20 @@ def parse_url(url: str) -> Endpoint:
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
-    """Return node addresses in ZeroMQ's form, without repetitions; a string may list several, separated by commas.
+    """Return node addresses in ZeroMQ's form, without duplicates. A string is split at commas.
 
     >>> parse_addresses("tcp://db1:7400,db2")
     ('tcp://db1:7400', 'tcp://db2:7400')
 
     Raises:
-        ConfigError: there is none, or one is not ``tcp://host:port``, ``host:port`` or ``ipc://path``.
+        ConfigError: No address is given, or an address is not ``tcp://host:port``, ``host:port`` or ``ipc://path``.
     """
     parts = addresses.split(",") if isinstance(addresses, str) else addresses
     return tuple(dict.fromkeys(_address(part.strip()) for part in parts)) or _refuse_none()
 
 
 def is_name(address: str) -> bool:
-    """Say whether a node address has a host's name in it, which may stand for several addresses."""
+    """Return whether a node address contains a host name, which may resolve to several IP addresses."""
     host = address.removeprefix("tcp://").rpartition(":")[0]
     if not address.startswith("tcp://") or host.startswith("["):
         return False

@@ -1,1 +1,1 @@
-"""What other projects' programs plug in: cache backends of web frameworks."""
+"""Integrations with other projects: cache backends for web frameworks."""

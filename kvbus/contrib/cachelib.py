@@ -1,4 +1,4 @@
-"""A cache for cachelib, and so for Flask-Session and Flask-Caching."""
+"""A cache backend for cachelib, which Flask-Session and Flask-Caching use."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from kvbus.contrib.expiring_values import ExpiringValues, connect
 
 
 class KvbusCache(BaseCache):
-    """Values in a keyspace of a cluster, which all processes share.
+    """A cache that stores its values in a kvbus keyspace, where all processes share them.
 
-    ``location``: a URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses. ``key_prefix``:
-    begins the keys; :meth:`clear` deletes what it begins, and nothing else. Further ``options`` are those of
-    :class:`kvbus.Client`.
+    Args:
+        location: A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
+        default_timeout: The default TTL in seconds. 0 means no expiry.
+        key_prefix: The prefix of all keys. :meth:`clear` deletes only the keys with this prefix.
+        ignore_delete_many_errors: Passed to cachelib's ``BaseCache``.
+        **options: Additional arguments for :class:`kvbus.Client`.
     """
 
     serializer: Any = BaseSerializer()
@@ -34,38 +37,92 @@ class KvbusCache(BaseCache):
         self._values = ExpiringValues(connect(location, **options), key_prefix)
 
     def get(self, key: str) -> Any:
-        """Return a value, or None."""
+        """Read a value.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The value, or None if the key is not cached.
+        """
         return self._load(self._values.get(key))
 
     def get_many(self, *keys: str) -> list[Any]:
-        """Return the value of each key, or None."""
+        """Read several values.
+
+        Args:
+            *keys: The cache keys.
+
+        Returns:
+            The value of each key, in order, with None for a key that is not cached.
+        """
         return list(map(self._load, self._values.get_many(keys)))
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        """Store a value for ``timeout`` seconds; 0: for ever."""
+        """Store a value, replacing any existing one.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
+
+        Returns:
+            True, unless the value could not be serialized.
+        """
         data = self.serializer.dumps(value)
         if data is not None:
             self._values.set(key, data, self._ttl_ms(timeout))
         return data is not None
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
-        """Store values; return the keys of those that were."""
+        """Store several values.
+
+        Args:
+            mapping: The values to store, by key.
+            timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
+
+        Returns:
+            The keys that were stored.
+        """
         dumped = {key: self.serializer.dumps(value) for key, value in mapping.items()}
         values = {key: data for key, data in dumped.items() if data is not None}
         failed = self._values.set_many(values, self._ttl_ms(timeout))
         return [key for key in values if key not in failed]
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        """Store a value if there is none; tell whether that was so. In an AP keyspace two writers may both do it."""
+        """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
+
+        Returns:
+            Whether the value was stored.
+        """
         data = self.serializer.dumps(value)
         return data is not None and self._values.add(key, data, self._ttl_ms(timeout))
 
     def delete(self, key: str) -> bool:
-        """Delete a value; tell whether there was one."""
+        """Delete a value.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            Whether the key was cached.
+        """
         return self._values.delete(key)
 
     def has(self, key: str) -> bool:
-        """Tell whether there is a value."""
+        """Check whether a key is cached.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            True if the key has a value.
+        """
         return self._values.get(key) is not None
 
     def clear(self) -> bool:
@@ -74,7 +131,15 @@ class KvbusCache(BaseCache):
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
-        """Add to a number, 0 where there is none, and return the new one."""
+        """Add ``delta`` to a number. A missing key counts as 0.
+
+        Args:
+            key: The cache key.
+            delta: The amount.
+
+        Returns:
+            The new number.
+        """
         number = 0
 
         def add(found: bytes | None) -> bytes:
@@ -86,7 +151,15 @@ class KvbusCache(BaseCache):
         return number
 
     def dec(self, key: str, delta: int = 1) -> int:
-        """Subtract from a number."""
+        """Subtract ``delta`` from a number. A missing key counts as 0.
+
+        Args:
+            key: The cache key.
+            delta: The amount.
+
+        Returns:
+            The new number.
+        """
         return self.inc(key, -delta)
 
     def _load(self, data: bytes | None) -> Any:

@@ -1,4 +1,4 @@
-"""A cache backend for Django. This file is the adapter: the framework has no types."""
+"""A cache backend for Django. Django has no type annotations, so this adapter is kept separate."""
 
 from __future__ import annotations
 
@@ -17,14 +17,19 @@ _PREFIX = "django/"
 
 @cache
 def _client(location: str | tuple[str, ...], options: tuple[tuple[str, Any], ...]) -> Client:
-    """Return the client that all threads share: Django makes a backend for each, and a server a thread a request."""
+    """Return a shared client. Django creates a backend per thread, and a server may use a thread per request."""
     return connect(location, **dict(options))
 
 
 class KvbusCache(BaseCache):  # type: ignore[misc]
-    """``LOCATION``: a URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
+    """A Django cache backend that stores its values in a kvbus keyspace.
 
-    ``OPTIONS`` are those of :class:`kvbus.Client`. Keys begin with ``django/``, and only such are cleared.
+    All keys start with ``django/``, and :meth:`clear` deletes only those keys.
+
+    Args:
+        location: The ``LOCATION`` setting. A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node
+            addresses.
+        params: The other cache settings. ``OPTIONS`` contains arguments for :class:`kvbus.Client`.
     """
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
@@ -33,18 +38,42 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         self._values = ExpiringValues(_client(place, tuple(params.get("OPTIONS", {}).items())), _PREFIX)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        """Return a value, or ``default``."""
+        """Read a value.
+
+        Args:
+            key: The cache key.
+            default: The result if the key is not cached.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            The value, or ``default`` if the key is not cached.
+        """
         data = self._values.get(self._key(key, version))
         return default if data is None else _load(data)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
-        """Return the values that there are."""
+        """Read several values.
+
+        Args:
+            keys: The cache keys.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            The cached values by key. Keys that are not cached are omitted.
+        """
         wanted = {self._key(key, version): key for key in keys}
         found = zip(wanted.values(), self._values.get_many(wanted), strict=True)
         return {key: _load(data) for key, data in found if data is not None}
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        """Store a value."""
+        """Store a value, replacing any existing one.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
+            version: The key version. None selects the cache's default version.
+        """
         whole, data, ttl_ms = self._key(key, version), _dump(value), self._ttl_ms(timeout)
         if ttl_ms == 0:
             self._values.delete_many([whole])
@@ -54,7 +83,16 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[str]:
-        """Store values; return the keys for which that failed."""
+        """Store several values.
+
+        Args:
+            data: The values to store, by key.
+            timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            The keys that could not be stored.
+        """
         wanted, ttl_ms = {self._key(key, version): key for key in data}, self._ttl_ms(timeout)
         if ttl_ms == 0:
             self._values.delete_many(wanted)
@@ -63,22 +101,49 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         return [wanted[whole] for whole in self._values.set_many(values, ttl_ms)]
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Store a value if there is none; tell whether that was so. In an AP keyspace two writers may both do it."""
+        """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            Whether the value was stored.
+        """
         whole, data, ttl_ms = self._key(key, version), _dump(value), self._ttl_ms(timeout)
         if ttl_ms == 0:
             return self._values.get(whole) is None
         return self._values.add(whole, data, ttl_ms)
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Have a value live for so long from now on; return False where there is none."""
+        """Set a value's TTL, counted from now.
+
+        Args:
+            key: The cache key.
+            timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            Whether the key was cached.
+        """
         whole, ttl_ms = self._key(key, version), self._ttl_ms(timeout)
         return self._values.delete(whole) if ttl_ms == 0 else self._values.touch(whole, ttl_ms)
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        """Add to a number, which lives on as long as before, and return the new one.
+        """Add ``delta`` to a number and keep its remaining TTL.
+
+        Args:
+            key: The cache key.
+            delta: The amount.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            The new number.
 
         Raises:
-            ValueError: there is none.
+            ValueError: The key is not cached.
         """
         number: Any = None
 
@@ -93,15 +158,28 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         return number
 
     def delete(self, key: str, version: int | None = None) -> bool:
-        """Delete a value; tell whether there was one."""
+        """Delete a value.
+
+        Args:
+            key: The cache key.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            Whether the key was cached.
+        """
         return self._values.delete(self._key(key, version))
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
-        """Delete values."""
+        """Delete several values.
+
+        Args:
+            keys: The cache keys.
+            version: The key version. None selects the cache's default version.
+        """
         self._values.delete_many([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
-        """Delete all values of Django, whatever their prefix and version."""
+        """Delete all of Django's cached values, regardless of their key prefix and version."""
         self._values.clear()
 
     def _key(self, key: str, version: int | None) -> str:
@@ -109,7 +187,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         return str(whole)
 
     def _ttl_ms(self, timeout: Any) -> int | None:
-        """Return how long a value lives: None for ever, 0 not at all."""
+        """Convert a Django timeout to a TTL in milliseconds. None means no expiry, and 0 means immediate expiry."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else max(0, int(seconds * 1000))
 

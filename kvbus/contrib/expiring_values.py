@@ -1,4 +1,4 @@
-"""Values that live for a time, below one prefix: what a web framework's cache is made of."""
+"""Values with a TTL under a common key prefix. The cache backends are built on this module."""
 
 from __future__ import annotations
 
@@ -9,30 +9,40 @@ from kvbus.client import Client, GetReply
 from kvbus.errors import ClientError, RequestTimeout, TooLarge
 
 FOR_EVER_MS = 1 << 46
-"""The longest time to live that a request can carry: two thousand years."""
+"""The longest TTL that a request can carry, about two thousand years."""
 
 Result = TypeVar("Result")
 
 
 class Present(Exception):
-    """There is a value already."""
+    """The key already has a value."""
 
 
 class Missing(Exception):
-    """There is no such value."""
+    """The key has no value."""
 
 
 def connect(location: str | Sequence[str], **options: Any) -> Client:
-    """Open a client of the cluster at a URL, or at node addresses; ``options`` are those of the client."""
+    """Open a client.
+
+    Args:
+        location: A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
+        **options: Additional arguments for :class:`kvbus.Client`.
+
+    Returns:
+        The new client.
+    """
     if isinstance(location, str) and location.startswith("kvbus://"):
         return Client.from_url(location, **options)
     return Client(location, **options)
 
 
 class ExpiringValues:
-    """The values of one cache. Where a keyspace keeps siblings, each reader gets the same one.
+    """The values of one cache. If a key has siblings, every reader gets the same one.
 
-    ``ttl_ms``: how long a value lives; None: for ever.
+    Args:
+        client: The client to use.
+        prefix: The prefix of all keys in this cache.
     """
 
     def __init__(self, client: Client, prefix: str) -> None:
@@ -40,18 +50,37 @@ class ExpiringValues:
         self._prefix = prefix
 
     def get(self, key: str) -> bytes | None:
-        """Return a value, or None."""
+        """Read a value.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The value, or None if the key is not cached.
+        """
         return _value(self._client.get(self._prefix + key))
 
     def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
-        """Return for each key its value, or None."""
+        """Read several values.
+
+        Args:
+            keys: The cache keys.
+
+        Returns:
+            The value of each key, in order, with None for a key that is not cached.
+        """
         return list(map(_value, self._client.get_many(self._whole(keys), raise_on_error=True)))
 
     def set(self, key: str, value: bytes, ttl_ms: int | None) -> None:
-        """Store a value in place of what is there.
+        """Store a value, replacing any existing one.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl_ms: The TTL in milliseconds, or None for no expiry.
 
         Raises:
-            TooLarge: it is; what was there is deleted, since it is out of date.
+            TooLarge: The value is too large. The previous value is deleted, because it is out of date.
         """
         try:
             _once_or_twice(lambda: self._client.put(self._prefix + key, value, ttl_ms=ttl_ms))
@@ -60,13 +89,30 @@ class ExpiringValues:
             raise
 
     def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> list[str]:
-        """Store values; return the keys for which that failed."""
+        """Store several values.
+
+        Args:
+            values: The values to store, by key.
+            ttl_ms: The TTL in milliseconds, or None for no expiry.
+
+        Returns:
+            The keys that could not be stored.
+        """
         items = [(self._prefix + key, value) for key, value in values.items()]
         outcomes = self._client.put_many(items, ttl_ms=ttl_ms, raise_on_error=False)
         return [key for key, outcome in zip(values, outcomes, strict=True) if isinstance(outcome, ClientError)]
 
     def add(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
-        """Store a value if there is none; tell whether that was so. In an AP keyspace two writers may both do it."""
+        """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl_ms: The TTL in milliseconds, or None for no expiry.
+
+        Returns:
+            Whether the value was stored.
+        """
 
         def first(found: bytes | None) -> bytes:
             if found is not None:
@@ -80,11 +126,25 @@ class ExpiringValues:
         return True
 
     def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
-        """Store what ``change`` makes of a value, or of None. Without ``ttl_ms`` it lives on as long as before."""
+        """Replace a value with the result of ``change``.
+
+        Args:
+            key: The cache key.
+            change: A function that receives the current value, or None if there is none, and returns the new value.
+            ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
+        """
         self._client.modify(self._prefix + key, lambda found: change(found[0] if found else None), ttl_ms=ttl_ms)
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
-        """Have a value live for so long from now on; return False where there is none."""
+        """Set a value's TTL, counted from now.
+
+        Args:
+            key: The cache key.
+            ttl_ms: The TTL in milliseconds, or None for no expiry.
+
+        Returns:
+            Whether the key was cached.
+        """
 
         def same(found: bytes | None) -> bytes:
             if found is None:
@@ -98,18 +158,29 @@ class ExpiringValues:
         return True
 
     def delete(self, key: str) -> bool:
-        """Delete a value; tell whether there was one."""
+        """Delete a value.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            Whether the key was cached.
+        """
         found = self.get(key)
         self.delete_many([key])
         return found is not None
 
     def delete_many(self, keys: Iterable[str]) -> None:
-        """Delete values."""
+        """Delete several values.
+
+        Args:
+            keys: The cache keys.
+        """
         whole = self._whole(keys)
         _once_or_twice(lambda: self._client.delete_many(whole, raise_on_error=True))
 
     def clear(self) -> None:
-        """Delete all values."""
+        """Delete all values whose keys start with the prefix."""
         self._client.delete_many([entry.key for entry in self._client.scan(self._prefix)], raise_on_error=True)
 
     def _whole(self, keys: Iterable[str]) -> list[str]:
@@ -117,7 +188,7 @@ class ExpiringValues:
 
 
 def _once_or_twice(write: Callable[[], Result]) -> Result:
-    """Write again where nobody knows whether it was done, most often because a node has died over it."""
+    """Call ``write``, and retry once after a timeout, which usually means that a node failed during the write."""
     try:
         return write()
     except RequestTimeout:

@@ -1,1 +1,1 @@
-"""What a node needs from the world: one Protocol a file."""
+"""The interfaces that a node depends on, as Protocols. Each file defines one port."""

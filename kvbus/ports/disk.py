@@ -1,11 +1,11 @@
-"""The file system as an engine sees it, narrow enough for a crash-clone to stand in for it."""
+"""The Disk port: an engine's file system interface. It is small, so that a fake can simulate crashes."""
 
 from __future__ import annotations
 
 from typing import Protocol, runtime_checkable
 
 BLANK_NAME = "blank.tmp"
-"""What a file is called while :meth:`Disk.blank` writes zeros to it; nobody needs it."""
+"""The temporary name of a file while :meth:`Disk.blank` zeroes it. A leftover file can be deleted."""
 
 
 class AppendFile(Protocol):
@@ -13,22 +13,25 @@ class AppendFile(Protocol):
 
     @property
     def offset(self) -> int:
-        """Bytes written so far: where the next append lands."""
+        """The number of bytes written so far, which is the offset of the next append."""
         ...
 
     def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end; a short write is continued.
+        """Append bytes to the file, continuing after short writes.
+
+        Args:
+            data: The bytes to append.
 
         Raises:
-            OSError: the disk is full or failing; a part of ``data`` may have been written.
+            OSError: The disk is full or failing. Part of ``data`` may have been written.
         """
         ...
 
     def begin_sync(self) -> None:
-        """Let the disk begin to write the appended bytes: :meth:`sync` waits for less then.
+        """Start writing the appended bytes to disk without waiting, which shortens the next :meth:`sync`.
 
         Raises:
-            OSError: as :meth:`sync`, which may not tell of it again.
+            OSError: See :meth:`sync`. A later ``sync`` may not report the error again.
         """
         ...
 
@@ -36,157 +39,222 @@ class AppendFile(Protocol):
         """Make all appended bytes durable (fdatasync).
 
         Raises:
-            OSError: the kernel may have dropped the pages; the caller must not go on with this file.
+            OSError: The kernel may have dropped the dirty pages. The caller must stop using this file.
         """
         ...
 
     def cut_back(self, offset: int) -> None:
-        """Drop what lies after ``offset``, durably: the fix after a failed append.
+        """Truncate the file durably, to recover from a failed append.
+
+        Args:
+            offset: The new length of the file.
 
         Raises:
-            OSError: what the file holds after ``offset`` is unknown; the caller must not go on with it.
+            OSError: The contents after ``offset`` are unknown. The caller must stop using this file.
         """
         ...
 
     def close(self, *, keeps_fill: bool = False) -> None:
-        """Release the file without syncing; the fill after its last byte goes, unless it is kept to save time."""
+        """Close the file without syncing it.
+
+        Args:
+            keeps_fill: Whether to keep the preallocated zeros after the last byte, which saves time.
+        """
         ...
 
 
 class ReadFile(Protocol):
-    """A file opened for reading; its name must stay while it is."""
+    """A file opened for reading. It must not be renamed or removed while it is open."""
 
     @property
     def size(self) -> int:
-        """Bytes in the file when it was opened."""
+        """The size of the file in bytes when it was opened."""
         ...
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return ``size`` bytes from ``offset`` on, fewer at the file's end.
+        """Read a range of the file.
+
+        Args:
+            offset: The offset of the first byte.
+            size: The number of bytes to read.
+
+        Returns:
+            The bytes. There are fewer than ``size`` at the end of the file.
 
         Raises:
-            CorruptionError: the disk cannot read them (EIO), as if they failed their check.
-            OSError: there is no reading now.
+            CorruptionError: The disk cannot read the bytes (EIO). This is treated like a checksum failure.
+            OSError: The file cannot be read at the moment.
         """
         ...
 
     def close(self) -> None:
-        """Release the file; a second close does nothing."""
+        """Close the file. Closing it again does nothing."""
         ...
 
 
 class Folder(Protocol):
-    """One data directory to read from. Paths are relative to it, with ``/`` between their parts."""
+    """A read-only view of a data directory. Paths are relative to it and use ``/`` as the separator."""
 
     def list(self, folder: str = "") -> list[str]:
-        """Return the sorted names of the files in ``folder``; empty when it does not exist."""
+        """List the files in a directory.
+
+        Args:
+            folder: The directory. The default is the data directory itself.
+
+        Returns:
+            The sorted file names, or an empty list if the directory does not exist.
+        """
         ...
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
-        """Return ``size`` bytes of the file from ``offset`` on, fewer at its end; -1 means all of them.
+        """Read a file or a range of it.
+
+        Args:
+            path: The file.
+            offset: The offset of the first byte.
+            size: The number of bytes to read, or -1 to read to the end.
+
+        Returns:
+            The bytes. There are fewer than ``size`` at the end of the file.
 
         Raises:
-            FileNotFoundError: there is no such file.
+            FileNotFoundError: The file does not exist.
         """
         ...
 
     def open(self, path: str) -> ReadFile:
-        """Open the file for reading.
+        """Open a file for reading.
+
+        Args:
+            path: The file.
 
         Raises:
-            FileNotFoundError: there is no such file.
+            FileNotFoundError: The file does not exist.
         """
         ...
 
 
 class Disk(Folder, Protocol):
-    """One data directory to read from and to write to.
+    """A readable and writable data directory.
 
-    What a job of a :class:`~kvbus.ports.worker.Worker` is given must survive pickling, and the copy works on the same
-    files.
+    A disk that is passed to a :class:`~kvbus.ports.worker.Worker` job must be picklable, and the unpickled copy must
+    access the same files.
     """
 
     def create(self, path: str, *, fill_step_bytes: int = 0) -> AppendFile:
-        """Create a file for appending; its name is durable after :meth:`sync_folder`. Folders are made as needed.
+        """Create a file and any missing parent directories. Its name is durable after :meth:`sync_folder`.
 
-        With ``fill_step_bytes`` the file is filled with zeros ahead of its tail, a step at a time: a sync that need not
-        journal a new file size is faster. After a crash up to one step of zeros may follow the last byte.
+        Args:
+            path: The new file.
+            fill_step_bytes: If not 0, the file is preallocated with zeros in steps of this size. An fsync is faster
+                when it does not have to journal a new file size. After a crash, up to one step of zeros may follow the
+                last byte.
+
+        Returns:
+            The file, open for appending.
 
         Raises:
-            FileExistsError: the file exists.
+            FileExistsError: The file exists.
         """
         ...
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
-        """Let zeros stand in the file, ``size_bytes`` or as many as it has, durably, then call it ``target``.
+        """Overwrite a file with zeros durably, and then rename it so that it can be reused.
 
-        The zeros are written a bit at a time; the name is durable after :meth:`sync_folder`. Whatever is in the way,
-        the file goes from ``path``; an interruption may leave it as BLANK_NAME.
+        The zeros are written in small pieces. The file is removed from ``path`` even if the operation fails. An
+        interruption may leave it under ``BLANK_NAME``.
+
+        Args:
+            path: The file.
+            target: The new name, which is durable after :meth:`sync_folder`.
+            size_bytes: The number of zeros to keep, limited to the size of the file.
 
         Raises:
-            FileNotFoundError: there is no such file.
-            FileExistsError: there is a file of the other name, which stays as it is, or the file has a third name.
-            OSError: the disk is full or failing, or gives no file a second name.
+            FileNotFoundError: The file does not exist.
+            FileExistsError: ``target`` exists and is left unchanged, or the file has another hard link.
+            OSError: The disk is full or failing, or it does not support hard links.
         """
         ...
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> AppendFile:
-        """Open a file that :meth:`blank` has left for appending from its first byte on.
+        """Open a file that :meth:`blank` has zeroed, for appending from offset 0.
 
-        It is as :meth:`create` makes one, but for its fill, as many zeros as it had bytes.
+        The file behaves like one from :meth:`create`, except that its whole length is already preallocated.
+
+        Args:
+            path: The file.
+            fill_step_bytes: See :meth:`create`.
+
+        Returns:
+            The file, open for appending.
 
         Raises:
-            FileNotFoundError: there is no such file.
+            FileNotFoundError: The file does not exist.
         """
         ...
 
     def replace(self, path: str, data: bytes) -> None:
-        """Put ``data`` at ``path`` in one durable step: temporary file, sync, rename, directory sync."""
+        """Replace a file atomically and durably: write a temporary file, fsync it, rename it and fsync the directory.
+
+        Args:
+            path: The file.
+            data: The new contents.
+        """
         ...
 
     def sync(self, path: str) -> None:
-        """Make all that the file holds durable, whoever wrote it: a process that was killed left some of it unsynced.
+        """Make a file's contents durable, including data that a killed process wrote but did not fsync.
+
+        Args:
+            path: The file.
 
         Raises:
-            FileNotFoundError: there is no such file.
-            OSError: as :meth:`AppendFile.sync`.
+            FileNotFoundError: The file does not exist.
+            OSError: See :meth:`AppendFile.sync`.
         """
         ...
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make the names in ``folder`` durable: those that were created, and that others were removed.
+        """Fsync a directory, which makes the creation and removal of its files durable.
+
+        Args:
+            folder: The directory. The default is the data directory itself.
 
         Raises:
-            OSError: as :meth:`AppendFile.sync`.
+            OSError: See :meth:`AppendFile.sync`.
         """
         ...
 
     def remove(self, path: str) -> None:
-        """Remove the file, which nobody may read any more.
+        """Remove a file.
 
-        An interruption may leave a part of it, and a power cut may bring it back unless :meth:`sync_folder` was called.
+        An interruption may leave part of the file. A power failure may restore it unless :meth:`sync_folder` was
+        called.
+
+        Args:
+            path: The file. It must have no remaining readers.
 
         Raises:
-            FileNotFoundError: there is no such file.
+            FileNotFoundError: The file does not exist.
         """
         ...
 
 
 class HeldDisk(Disk, Protocol):
-    """A disk that this process has to itself."""
+    """A data directory to which this process has exclusive access."""
 
     def stamp(self) -> str:
-        """Return what stays the same until :meth:`restamp` while this is the same directory; a copy has another."""
+        """Return an identifier that is stable until :meth:`restamp`. A copy of the directory has a different one."""
         ...
 
     def restamp(self) -> str:
-        """Return another stamp, which holds from now on: so a copy made before is one, whatever tool puts it back."""
+        """Change the stamp and return the new one, so that earlier copies are detected however they are restored."""
         ...
 
 
 @runtime_checkable
 class FolderDisk(Disk, Protocol):
-    """A disk that is a folder of the operating system, whose files an engine's library can open by itself."""
+    """A disk that is a real directory, so that an engine's library can open its files directly."""
 
     @property
     def root(self) -> str:

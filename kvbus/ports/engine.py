@@ -1,4 +1,4 @@
-"""The storage engine as a node sees it: synchronous, and only the group commit waits for the disk."""
+"""The Engine port: a node's storage engine. Calls are synchronous, and only the group commit waits for the disk."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ from kvbus.ports.worker import Worker
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class EngineSettings:
-    """What a node's configuration says of its engine; an engine ignores what it has no use for.
+    """The engine settings from a node's configuration. An engine ignores those that do not apply to it.
 
-    ``sync`` and ``interval_ms`` are ``[durability]``'s. ``memory_bytes`` bounds the data in memory, ``compression`` is
-    that of tables, ``flush_age_s`` the age in seconds at which data in memory go to tables, ``compaction_bytes_s`` what
-    compactions may read a second.
+    Attributes:
+        sync: When the log is fsynced, from the ``[durability]`` section.
+        interval_ms: The fsync interval, from the ``[durability]`` section.
+        memory_bytes: The limit on the data held in memory.
+        compression: The compression algorithm for tables.
+        flush_age_s: The age in seconds at which data in memory is flushed to tables.
+        compaction_bytes_s: The limit on compaction reads, in bytes per second.
     """
 
     sync: Literal["batch", "interval", "none"] = "batch"
@@ -30,11 +34,12 @@ class EngineSettings:
 
 
 class ReadPath(TypedDict):
-    """What a read of one key looks into. ``memtable`` is ``hit`` or ``miss``, or ``unknown``: the engine does not tell.
+    """The structures that a read of one key consults.
 
-    ``blooms`` has the tables whose range of keys reaches over the key, with their filters' answers ``no`` or ``maybe``,
-    ``sstables`` those of them that are read, in this order: level, data block, whether it is in the block cache, and
-    whether the key was found there.
+    Attributes:
+        memtable: ``hit`` or ``miss``, or ``unknown`` if the engine does not report it.
+        blooms: The tables whose key range contains the key, each with its Bloom filter's result, ``no`` or ``maybe``.
+        sstables: The tables that are read, in the order in which they are read.
     """
 
     memtable: str
@@ -43,7 +48,15 @@ class ReadPath(TypedDict):
 
 
 class ReadTable(TypedDict):
-    """One table on the way of a read."""
+    """One table that a read consults.
+
+    Attributes:
+        table: The name of the table.
+        level: The table's level.
+        block: The data block that is read.
+        cached: Whether the block is in the block cache.
+        found: Whether the key was found in the block.
+    """
 
     table: str
     level: int
@@ -53,79 +66,109 @@ class ReadTable(TypedDict):
 
 
 class Snapshot(Protocol):
-    """What an engine held when it was asked for it; writes, drops and compactions change nothing of it."""
+    """A point-in-time view of an engine. Later writes, range deletions and compactions do not affect it."""
 
     @property
     def lsn(self) -> Lsn:
-        """The newest batch in it."""
+        """The log sequence number of the newest batch in the snapshot."""
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
+        """Return the record for a key, or None if there is none.
+
+        Args:
+            key: The engine key.
+        """
         ...
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
+        """Yield the ``(key, record)`` pairs of a key range in key order.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound.
+        """
         ...
 
     def close(self) -> None:
-        """Let go of the files; no more reads."""
+        """Release the snapshot's files. The snapshot cannot be read afterwards."""
         ...
 
 
 class Engine(Protocol):
-    """An ordered map from engine keys to records, with a log.
+    """An ordered map from engine keys to records, with a write-ahead log.
 
-    Engine keys are ``space u32 | partition u16 | key`` (big-endian, so that a partition's data sorts together);
-    records are opaque bytes, final when they arrive: replay is last-entry-wins and the engine knows no merge.
-    Reads see every applied batch at once; a batch survives a crash once ``durable_lsn`` has reached its number. Which
-    crash the durability setting says: with ``batch`` a power cut too, with ``interval`` and ``none`` the process's own.
-    A number that was not durable may be given again after a crash.
+    An engine key is ``space u32 | partition u16 | key``. The integers are big-endian, so that a partition's data sorts
+    together. Records are opaque bytes, which the engine never merges. When the log is replayed, the last entry for a
+    key wins.
 
-    **Failures.** A full disk makes the engine read-only (:class:`~kvbus.errors.ReadOnly`); reads go on. What
-    the disk cannot read is damaged. Any ``OSError`` that leaves an engine is fatal: the process must exit at once.
+    Each batch has a log sequence number (LSN). Reads see a batch as soon as it is applied. A batch survives a crash
+    once ``durable_lsn`` has reached its LSN. With the durability setting ``batch``, this includes a power failure. With
+    ``interval`` and ``none``, it covers only a crash of the process. An LSN that was not durable may be reused after a
+    crash.
+
+    **Failures.** A full disk makes the engine read-only (:class:`~kvbus.errors.ReadOnly`), and reads continue to work.
+    Data that the disk cannot read is treated as corrupt. Any ``OSError`` that an engine raises is fatal, and the
+    process must exit immediately.
     """
 
     @property
     def raft_log(self) -> RaftLog:
-        """The logs of Raft groups, which share the engine's log and its numbers."""
+        """The logs of the Raft groups, which share the engine's commit log and its LSNs."""
         ...
 
     @property
     def read_only(self) -> bool:
-        """Whether the disk was full at the last look; writes are refused until it has room again."""
+        """Whether the disk was full at the last check. Writes are rejected until space is available again."""
         ...
 
     @property
     def applied_lsn(self) -> Lsn:
-        """The number of the newest batch that reads can see; a failed commit sets it back to what is logged."""
+        """The LSN of the newest batch that reads can see. A failed commit resets it to the last logged batch."""
         ...
 
     @property
     def durable_lsn(self) -> Lsn:
-        """The number of the newest batch that survives a crash, as far as the durability setting promises."""
+        """The LSN of the newest batch that survives a crash, within the guarantee of the durability setting."""
         ...
 
     @property
     def recovered_lsn(self) -> Lsn:
-        """The number of the newest batch that the start has found."""
+        """The LSN of the newest batch that was recovered at start-up."""
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
+        """Return the record for a key, or None if there is none.
+
+        Args:
+            key: The engine key.
+        """
         ...
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, in order, None where there is none."""
+        """Read several keys.
+
+        Args:
+            keys: The engine keys.
+
+        Returns:
+            The record for each key, in order, with None for a missing key.
+        """
         ...
 
     def explain(self, key: bytes) -> ReadPath:
-        """Return the way of a read of ``key`` through memtables and tables as it would be now; caches stay the same.
+        """Trace a read through the current memtables and tables, without changing any cache.
 
-        A read of a record that was read or written of late may not go that way at all.
+        A real read of a recently read or written record may bypass this path.
+
+        Args:
+            key: The engine key.
+
+        Returns:
+            The structures that the read consults.
 
         Raises:
-            CorruptionError: it meets damage.
+            CorruptionError: The read encountered corrupt data.
         """
         ...
 
@@ -136,124 +179,160 @@ class Engine(Protocol):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log.
+        """Store a batch of records and queue it for the log.
 
-        What the caller has already saves work: ``encoded`` is ``pack_column(keys) + pack_column(records)``,
-        ``previous`` what ``multi_get(keys)`` gives now. A key may come twice; its last record wins.
+        Args:
+            keys: The engine keys. If a key appears more than once, its last record wins.
+            records: The record for each key.
+            encoded: ``pack_column(keys) + pack_column(records)``, if the caller already has it. This saves work.
+            previous: The current result of ``multi_get(keys)``, if the caller already has it. This saves work.
+
+        Returns:
+            The LSN of the batch.
 
         Raises:
-            ReadOnly: the disk is full; nothing was stored.
-            ValueError: there are more keys than records or the other way round; nothing was stored.
+            ReadOnly: The disk is full. Nothing was stored.
+            ValueError: ``keys`` and ``records`` differ in length. Nothing was stored.
         """
         ...
 
     def commit(self) -> Lsn:
-        """Write and, as the durability setting says, sync all queued batches; return the new ``durable_lsn``.
+        """Write all queued batches to the log, and fsync it as the durability setting requires.
 
-        Without queued batches it only does a sync that has become due, so call it when idle, too.
+        Call this method when idle as well. With no queued batches, it performs an fsync that has become due.
+
+        Returns:
+            The new ``durable_lsn``.
 
         Raises:
-            ReadOnly: the disk is full. Every batch above ``applied_lsn`` failed: memory and log are as if none of them
-                had been applied, and nothing of them comes back after a restart.
-            OSError: a write or a sync failed; fatal, and the fate of the queued batches is unknown.
+            ReadOnly: The disk is full. Every batch above ``applied_lsn`` has been rolled back in memory and in the log,
+                and does not reappear after a restart.
+            OSError: A write or an fsync failed. This is fatal, and the queued batches may or may not be durable.
         """
         ...
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call.
+        """Yield the ``(key, record)`` pairs of a key range in key order, as of the time of the call.
 
-        The call itself takes time and memory in proportion to the range (two pointers an entry): ask for a partition.
+        The call itself takes time and memory in proportion to the range (two pointers per entry), so scan one partition
+        at a time.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound.
         """
         ...
 
     def snapshot(self) -> Snapshot:
-        """Return what reads see now, to be read later; what is in memory is copied, files stay until its close.
+        """Return a point-in-time view of the data.
 
-        It keeps reading whatever becomes of the engine, short of its close.
+        Data in memory is copied, and files are retained until the snapshot is closed. The snapshot remains readable
+        until the engine is closed.
         """
         ...
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Remove ``keys`` as if they had never been, and queue that for the log; no record marks their places.
+        """Remove keys without leaving a marker, and queue the removal for the log.
+
+        Args:
+            keys: The engine keys.
+
+        Returns:
+            The LSN of the removal.
 
         Raises:
-            ReadOnly: the disk is full; nothing was removed.
+            ReadOnly: The disk is full. Nothing was removed.
         """
         ...
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Remove all keys with ``start <= key < end``, and commit. It takes time in proportion to what is in memory.
+        """Remove all keys in a range, and commit. This takes time in proportion to the data in memory.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound.
+
+        Returns:
+            The LSN of the removal.
 
         Raises:
-            ReadOnly, OSError: as :meth:`commit`; nothing was removed.
+            ReadOnly, OSError: See :meth:`commit`. Nothing was removed.
         """
         ...
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
-        """Take what table files hold into the data, if nothing stands in their ranges of keys.
+        """Import table files, provided that the engine has no keys in their key ranges.
 
-        ``files`` lie in the data directory, under names that are none of the engine's, and do not overlap. The worker
-        checks every block and writes the tables anew. Afterwards the files are removed and ``done`` is given None; or
-        it is given what was in the way, and they stay: ConfigError where there are keys in a range.
+        The worker verifies every block and rewrites the tables. The files are removed on success and kept on failure.
+
+        Args:
+            files: Table files in the data directory. Their key ranges must not overlap, and their names must differ
+                from the engine's own file names.
+            done: A callback that receives None on success, or else the error. The error is a ``ConfigError`` if a key
+                range is not empty.
 
         Raises:
-            CorruptionError: a file's index is damaged.
-            FileNotFoundError: there is no such file.
-            ReadOnly: the disk is full.
+            CorruptionError: A file's index is corrupt.
+            FileNotFoundError: A file does not exist.
+            ReadOnly: The disk is full.
         """
         ...
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Have ``act`` called, in the middle of a commit, when so much is in memory that :meth:`flush_due` must
-        come."""
+        """Register a callback for when so much data is in memory that :meth:`flush_due` must be called.
+
+        Args:
+            act: The callback. It runs during a commit.
+        """
         ...
 
     @property
     def rest_seconds(self) -> float:
-        """How long to wait with further writes after a commit: 0 unless the worker has fallen behind."""
+        """How long to delay further writes after a commit. It is 0 unless the worker has fallen behind."""
         ...
 
     def flush_due(self) -> bool:
-        """Commit, and begin to move data from memory to the disk where there is much or it is old; say whether it did.
+        """Commit, and start a background flush if the data in memory is large or old enough.
 
-        The work is done by the worker, beside the node.
+        Returns:
+            Whether a flush was started.
 
         Raises:
-            ReadOnly, OSError: as :meth:`commit`.
+            ReadOnly, OSError: See :meth:`commit`.
         """
         ...
 
     def flush(self) -> None:
-        """Commit, and begin to move all data from memory to the disk.
+        """Commit, and start flushing all data from memory to disk.
 
         Raises:
-            ReadOnly, OSError: as :meth:`commit`.
+            ReadOnly, OSError: See :meth:`commit`.
         """
         ...
 
     def compact_due(self) -> bool:
-        """Begin the most urgent bounded piece of compaction, if one is due; say whether it did."""
+        """Start the most urgent bounded compaction step if one is due, and return whether one was started."""
         ...
 
     def compact(self) -> None:
-        """Begin to compact everything, a bounded piece at a time; :meth:`compact_due` goes on with it."""
+        """Start a full compaction. It runs in bounded steps, which :meth:`compact_due` continues."""
         ...
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters: keys, memtable_bytes, log_bytes, log_segments, commits, synced_batches …
+        """Return gauges and counters by name.
 
-        An engine that keeps more than memory holds counts as ``keys`` what is stored, a key once for each of its
-        states.
+        They include ``keys``, ``memtable_bytes``, ``log_bytes``, ``log_segments``, ``commits`` and ``synced_batches``.
+        In an engine whose data can exceed memory, ``keys`` counts every stored version of a key.
         """
         ...
 
     def close(self) -> None:
-        """Commit, seal the log, release the files and take no more calls; a second close does nothing."""
+        """Commit, seal the log and release the files. Afterwards only ``close`` may be called, and it does nothing."""
         ...
 
 
 class OpenEngine(Protocol):
-    """What an engine's package exports under the name ``ENGINE``: recover what the disk holds and open for use."""
+    """The function that an engine's package exports to open the engine."""
 
     def __call__(
         self,
@@ -264,13 +343,20 @@ class OpenEngine(Protocol):
         clock: Callable[[], float],
         on_sync: Callable[[float], None] | None = None,
     ) -> Engine:
-        """Open the engine.
+        """Recover the data on disk and open the engine.
 
-        ``worker`` does what would hold up the caller; ``clock`` gives monotonic seconds; ``on_sync`` is told how long
-        each sync of the log took.
+        Args:
+            disk: The data directory.
+            settings: The engine settings.
+            worker: The worker for jobs that would block the caller.
+            clock: A function that returns monotonic time in seconds.
+            on_sync: A callback that receives the duration of each fsync of the log.
+
+        Returns:
+            The open engine.
 
         Raises:
-            CorruptionError: stored data are damaged; nothing was changed.
-            ConfigError: a setting is wrong, or a newer version wrote the data.
+            CorruptionError: Stored data is corrupt. Nothing was changed.
+            ConfigError: A setting is invalid, or a newer version wrote the data.
         """
         ...

@@ -1,4 +1,4 @@
-"""What looks at an engine's files while no node has them open, and changes nothing."""
+"""The EngineTools port: read-only inspection of an engine's files while no node has them open."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ Cell = str | int
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """What is wrong, and at which byte of the file, None where it is about the file as a whole."""
+    """A corruption found in a file.
+
+    Attributes:
+        offset: The byte offset, or None if the problem concerns the whole file.
+        what: A description of the problem.
+    """
 
     offset: int | None
     what: str
@@ -21,9 +26,16 @@ class Damage:
 
 @dataclass(slots=True, kw_only=True)
 class Listing:
-    """Rows of one kind out of a file. Cells of the columns ``keys`` may be cut, those of ``prose`` wrapped.
+    """A table of items of one kind from a file.
 
-    ``of`` names what they are, in the plural. Only the first ``limit`` rows are kept; ``total`` counts all.
+    Attributes:
+        of: The name of the items, in the plural.
+        columns: The column names.
+        limit: The maximum number of rows to keep.
+        keys: The columns whose cells may be truncated for display.
+        prose: The columns whose cells may be wrapped for display.
+        rows: The first ``limit`` rows.
+        total: The number of rows added, including those that were not kept.
     """
 
     of: str
@@ -35,7 +47,11 @@ class Listing:
     total: int = 0
 
     def add(self, *row: Cell) -> None:
-        """Add a row, in the order of the columns."""
+        """Add a row.
+
+        Args:
+            *row: The cells, in column order.
+        """
         self.total += 1
         if self.total <= self.limit:
             self.rows.append(row)
@@ -43,7 +59,7 @@ class Listing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inspection:
-    """What one file holds: ``fields`` by name, ``listings``, and what is wrong with it."""
+    """The contents of one file: named ``fields``, ``listings`` of its items, and any corruption in ``damage``."""
 
     kind: str
     version: int
@@ -58,10 +74,17 @@ State = Literal["ok", "damaged", "leftover", "other"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileReport:
-    """What a verification says of one file.
+    """The result of verifying one file.
 
-    ``leftover``: it counts no more, and the engine's next start removes it. ``other``: it is not the engine's and was
-    not read. ``holds`` is for people; ``notes`` are what a start would log and get over.
+    Attributes:
+        name: The file name.
+        kind: The type of file.
+        state: ``ok``, ``damaged``, ``leftover`` or ``other``. A ``leftover`` file is obsolete, and the engine removes
+            it at its next start. An ``other`` file does not belong to the engine and was not read.
+        size_bytes: The size of the file.
+        holds: A human-readable summary of the contents.
+        damage: The corruption that was found.
+        notes: Problems that the engine would log and recover from at start-up.
     """
 
     name: str
@@ -74,20 +97,35 @@ class FileReport:
 
 
 class EngineTools(Protocol):
-    """What an engine's package exports under the name ``TOOLS``."""
+    """The object that an engine's package exports as ``TOOLS``."""
 
     def inspect(self, file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-        """Tell what the file ``name`` holds, at most ``limit`` rows a listing; with ``keys`` every key is one.
+        """Describe the contents of one file.
+
+        Args:
+            file: The open file.
+            name: The file name.
+            limit: The maximum number of rows in each listing.
+            keys: Whether to list every key as a row.
+
+        Returns:
+            The file's fields, listings and corruption.
 
         Raises:
-            ConfigError: it is no file of the engine, or a newer version wrote it.
+            ConfigError: The file does not belong to this engine, or a newer version wrote it.
         """
         ...
 
     def verify(self, folder: Folder) -> Iterator[FileReport]:
-        """Read and check everything that the engine keeps in ``folder``, a file at a time.
+        """Read and verify all of the engine's files, one at a time.
+
+        Args:
+            folder: The data directory.
+
+        Returns:
+            An iterator with a report for each file.
 
         Raises:
-            ConfigError: a newer version wrote it.
+            ConfigError: A newer version wrote the data.
         """
         ...

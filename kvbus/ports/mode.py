@@ -1,10 +1,12 @@
-"""The Mode port: a consistency mode as a node sees it.
+"""The Mode port: the interface between a node and a consistency mode.
 
-A mode is a pure machine. The node hands it the part of each tick that belongs to its keyspaces and its peer frames;
-it answers through :class:`~kvbus.core.tick.Effects`. It promises nothing to anyone before the engine's ``Persisted``.
+A mode is a pure state machine. The node passes it the part of each tick that concerns its keyspaces and its peer
+frames, and the mode responds through :class:`~kvbus.core.tick.Effects`. A mode must not acknowledge anything before the
+engine has reported it as persisted.
 
-While a client's operation on a key has no answer, the mode gets no other one of that client on that key, but for gets
-beside gets, and for writes in the same columns, which take effect in their order there.
+While a client's operation on a key is in flight, the mode receives no other operation from that client on that key.
+There are two exceptions. Gets may overlap with other gets, and writes may arrive together in the same columns, where
+they take effect in column order.
 """
 
 from __future__ import annotations
@@ -25,11 +27,17 @@ from kvbus.ports.engine import Engine
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Limits:
-    """Bounds that a node keeps; each is told in the reply to ``hello``.
+    """The limits that a node enforces and reports in its reply to ``hello``.
 
-    ``key_bytes``, ``value_bytes``: the longest key and value. ``batch_keys``: operations in one batch.
-    ``request_bytes``, ``reply_bytes``: one body. ``pending_ops``: operations in flight before the node sheds load.
-    ``siblings``: a coordinated put that would leave more is refused.
+    Attributes:
+        key_bytes: The maximum size of a key.
+        value_bytes: The maximum size of a value.
+        batch_keys: The maximum number of operations in a batch.
+        request_bytes: The maximum size of a request body.
+        reply_bytes: The maximum size of a reply body.
+        scan_keys: The maximum number of keys in a page of a scan.
+        pending_ops: The number of operations in flight above which the node sheds load.
+        siblings: The maximum number of siblings. The coordinator rejects a put that would exceed it.
     """
 
     key_bytes: int = 1024
@@ -44,7 +52,7 @@ class Limits:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ModeContext:
-    """What a mode is given once, at the start."""
+    """The dependencies and settings that a mode receives when it is created."""
 
     me: NodeIndex
     topology: Topology
@@ -54,30 +62,35 @@ class ModeContext:
     limits: Limits
     metrics: Metrics
     incarnation: int
-    """Below 2^24, and higher at every start; a new data directory's first one is taken from the wall clock."""
+    """A number below 2^24 that increases at every start. A new data directory takes it from the wall clock."""
     hold_floor: int | None
-    """AP: the first version epoch of the lease that a clean stop handed on; None after an unclean one."""
+    """In AP mode, the first version epoch of the lease saved at a clean stop. It is None after an unclean stop."""
     repair_seconds: float = 10.0
-    """How often nodes compare their copies without any other cause."""
+    """The interval of periodic anti-entropy, in which nodes compare their replicas."""
     tombstone_grace_seconds: float = 600.0
-    """How long deleted and expired keys are kept at least, before all nodes forget them together."""
+    """The minimum time for which deleted and expired keys are kept before all nodes garbage-collect them."""
     is_filling: bool = False
-    """The data directory replaces another one and lacks what that had; see ``Tick.is_filling``."""
+    """Whether the data directory replaces an earlier one and must be rebuilt. See ``Tick.is_filling``."""
     is_copy: bool = False
-    """The data directory is a copy of this node's or was moved, and may lack what came after that."""
+    """Whether the data directory was copied or moved, in which case it may lack later writes."""
     changes: ChangeLog = field(default_factory=ChangeLog)
-    """A mode whose ``operations`` have ``watch`` tells here what it writes, while ``changes.is_on``."""
+    """The log in which a mode that supports ``watch`` records its writes while ``changes.is_on`` is true."""
     repair_far_bytes_s: int = 0
-    """The most that repairs send to other data centres in a second; 0: no bound."""
+    """The limit on repair traffic to other data centres, in bytes per second. 0 means unlimited."""
     has_current_topology: Callable[[], bool] = lambda: True
     """Returns False while a newer topology may exist. A mode must not end a rebuild until it returns True."""
 
 
 class ReplicaState(NamedTuple):
-    """A voting Raft replica, as it is reported before a force-removal.
+    """The state of a voting Raft replica, as reported before a force-removal.
 
-    ``has_data`` is 0 for a witness, during a snapshot transfer and beside a corrupt table. ``caught_up`` is 0 except at
-    a leader that has committed in its term. There it has a bit for each voter that has every committed entry.
+    Attributes:
+        has_data: 0 for a witness, during a snapshot transfer, or if a table is corrupt.
+        term: The replica's current term.
+        last_term: The term of its last log entry.
+        last_index: The index of its last log entry.
+        caught_up: A bit mask of the voters that have every committed entry. It is 0 unless the replica is a leader that
+            has committed an entry in its term.
     """
 
     has_data: int
@@ -88,15 +101,20 @@ class ReplicaState(NamedTuple):
 
 
 class Mode(Protocol):
-    """One consistency mode on one node; what has a body here is what a mode gets by inheriting."""
+    """A consistency mode on one node. A mode that inherits from this class gets the default implementations."""
 
     @property
     def token_name(self) -> str:
-        """The reply field that carries a version token: ``ctx`` or ``rev``; a batch's is its plural."""
+        """The name of the reply field for a version token, ``ctx`` or ``rev``. Batch replies use the plural."""
         ...
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Take what arrived, in one turn; put every effect into ``out``."""
+        """Process one tick.
+
+        Args:
+            tick: The time and the input that has arrived.
+            out: The collector for all effects of this step.
+        """
         ...
 
     def pending(self) -> int:
@@ -104,20 +122,27 @@ class Mode(Protocol):
         ...
 
     def hand_over(self) -> int | None:
-        """Return what the next start may continue from after a clean stop (``ModeContext.hold_floor``)."""
+        """Return the value that the next start receives as ``ModeContext.hold_floor`` after a clean stop."""
         return None
 
     def jobs(self) -> Mapping[str, float]:
-        """Return periodic jobs by name, with the seconds between two runs; one that is due comes in ``Tick.jobs``."""
+        """Return the interval in seconds of each periodic job, by name. Jobs that are due appear in ``Tick.jobs``."""
         return {}
 
     def open(self, keyspace: Keyspace) -> None:
-        """Serve one more keyspace of this mode, or one with other settings; it is in the context's ``keyspaces``."""
+        """Start serving a new keyspace, or apply changed settings to an existing one.
+
+        Args:
+            keyspace: The keyspace, which is already in the context's ``keyspaces``.
+
+        Raises:
+            NotImplementedError: The mode does not support keyspace changes at run time.
+        """
         told = f"mode {keyspace.mode} serves only the keyspaces that it was made for"
         raise NotImplementedError(told)
 
     def leaders(self) -> Mapping[int, NodeIndex]:
-        """Return who leads which partition, as far as this node knows; nothing in a mode without leaders."""
+        """Return the leader of each partition as known to this node. A leaderless mode returns an empty mapping."""
         return {}
 
     def replica_states(self) -> Mapping[int, ReplicaState]:
@@ -126,19 +151,27 @@ class Mode(Protocol):
 
     @property
     def can_move(self) -> bool:
-        """Whether partitions can move between nodes: a mode that says so has the three methods that follow."""
+        """Whether the mode supports rebalancing. If it does, it must implement the next three methods."""
         return False
 
     def has_copied(self, partition: int) -> bool:
-        """Say whether this node, which is to own ``partition``, has copied it in advance."""
+        """Return whether this node has finished its initial copy of a partition.
+
+        Args:
+            partition: A partition that is being moved to this node.
+        """
         return False
 
     def has_taken(self, partition: int) -> bool:
-        """Say whether this node, a new owner of ``partition``, has all that the last owner had."""
+        """Return whether this node has received all data that a partition's previous owner had.
+
+        Args:
+            partition: A partition that this node has just begun to own.
+        """
         return False
 
     def holds_nothing(self) -> bool:
-        """Say whether all that this node holds is at its owners, as it leaves."""
+        """Return whether this node, which is being decommissioned, has handed all of its data to the owners."""
         return False
 
     def status(self) -> dict[str, int]:
@@ -150,11 +183,11 @@ class Mode(Protocol):
 
 
 class ModePlugin(Protocol):
-    """What a mode's package exports under the name ``MODE``."""
+    """The object that a mode's package exports as ``MODE``."""
 
     @property
     def name(self) -> str:
-        """The word that a keyspace's ``mode`` setting uses."""
+        """The value of a keyspace's ``mode`` setting that selects this mode."""
         ...
 
     @property
@@ -164,22 +197,43 @@ class ModePlugin(Protocol):
 
     @property
     def operations(self) -> Mapping[str, frozenset[str]]:
-        """The request kinds this mode serves, each with the optional request fields that it has there."""
+        """The request kinds that this mode serves, each with the optional request fields that it supports."""
         ...
 
     def create(self, context: ModeContext) -> Mode:
-        """Build the mode's machine and recover its state from the engine."""
+        """Create the mode's state machine and recover its state from the engine.
+
+        Args:
+            context: The node's dependencies and settings.
+
+        Returns:
+            The mode.
+        """
         ...
 
 
 @runtime_checkable
 class VersionedPlugin(ModePlugin, Protocol):
-    """A mode whose version tokens name events at servers; tools show them."""
+    """A mode whose version tokens identify events on servers, which tools can display."""
 
     def clock(self, token: bytes) -> dict[int, int]:
-        """Count the events that a version token covers, by server short id."""
+        """Summarize a version token as a vector clock.
+
+        Args:
+            token: The version token.
+
+        Returns:
+            The number of events that the token covers, by server short id.
+        """
         ...
 
     def dots(self, token: bytes) -> Sequence[tuple[int, int, int, int]]:
-        """List a version token for debugging: (server short id, epoch, first counter, last counter) of each run."""
+        """List the contents of a version token for debugging.
+
+        Args:
+            token: The version token.
+
+        Returns:
+            A tuple (server short id, epoch, first counter, last counter) for each run of events.
+        """
         ...

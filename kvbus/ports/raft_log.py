@@ -1,10 +1,14 @@
-"""The log of Raft groups as a node sees it: kept by the engine, in the same commit log as the data.
+"""The RaftLog port: persistent storage for a node's Raft groups.
 
-So one sync a tick covers both. Rules: what was appended, voted or applied counts once the engine's
-``durable_lsn`` has reached the number that the call returned. An append replaces what the group had from its first
-index on, for good: a suffix that was truncated does not come back at a restart. A group's term, vote and entries
-survive the removal of old log segments, however long the group was idle; of many megabytes of applied entries a restart
-may have only the newest. Nothing is in the data that :meth:`RaftLog.apply` was not called for.
+The engine keeps the Raft logs in the same commit log as the data, so one fsync per tick covers both. An implementation
+guarantees the following:
+
+- An append, a vote or an apply is durable once the engine's ``durable_lsn`` has reached the LSN that the call returned.
+- An append permanently replaces the group's entries from its first index on. A truncated suffix does not reappear after
+  a restart.
+- A group's term, vote and entries survive the removal of old log segments, however long the group is idle. If there are
+  many megabytes of applied entries, a restart may retain only the newest.
+- An entry affects the data only after :meth:`RaftLog.apply` has been called for it.
 """
 
 from __future__ import annotations
@@ -16,101 +20,165 @@ from kvbus.core.types import Lsn
 
 
 class HardState(NamedTuple):
-    """What a replica must never forget: its term, and whom it voted for in it (0: nobody)."""
+    """The state that a replica must persist: its term and its vote in that term. A vote of 0 means no vote."""
 
     term: int = 0
     vote: int = 0
 
 
 class RaftLog(Protocol):
-    """The logs of all groups of one node. Indexes count from 1; a group that is not known has an empty log."""
+    """The logs of all Raft groups on one node. Indexes start at 1, and an unknown group has an empty log."""
 
     @property
     def lost_votes(self) -> bool:
-        """Whether the start dropped the log's end, and entries or votes in it may have been answered for.
+        """Whether recovery dropped a log tail that may have contained acknowledged entries or votes.
 
-        What was torn by a power cut and what was damaged later look alike. What a member says then counts only where
-        all members say it, until others have filled it. The next start does not know of it any more. An end of which
-        only zeros are left is taken for one that was never written.
+        A write torn by a power failure cannot be distinguished from later corruption. Until other nodes have rebuilt
+        this member, its responses count only if all members agree. The flag is not preserved across another restart. A
+        tail that contains only zeros is treated as never written.
         """
         ...
 
     def groups(self) -> list[int]:
-        """Return the numbers of the groups that have a state or entries, ascending."""
+        """Return the numbers of the groups that have a hard state or entries, in ascending order."""
         ...
 
     def hard_state(self, group: int) -> HardState:
-        """Return the group's term and vote."""
+        """Return a group's term and vote.
+
+        Args:
+            group: The group number.
+        """
         ...
 
     def save_hard_state(self, group: int, state: HardState) -> Lsn:
-        """Note the group's term and vote.
+        """Store a group's term and vote.
+
+        Args:
+            group: The group number.
+            state: The term and the vote.
+
+        Returns:
+            The LSN of the change.
 
         Raises:
-            ReadOnly: the disk is full; nothing was noted.
+            ReadOnly: The disk is full. Nothing was stored.
         """
         ...
 
     def first_index(self, group: int) -> int:
-        """Return the index of the group's first entry that is kept; one after the last where there is none."""
+        """Return the index of the first retained entry, or the last index plus one if none is retained.
+
+        Args:
+            group: The group number.
+        """
         ...
 
     def last_index(self, group: int) -> int:
-        """Return the index of the group's last entry, 0 where it never had one."""
+        """Return the index of the last entry, or 0 if the group has never had one.
+
+        Args:
+            group: The group number.
+        """
         ...
 
     def term(self, group: int, index: int) -> int:
-        """Return the term of an entry that is kept, or of the one before the first.
+        """Return the term of an entry.
+
+        Args:
+            group: The group number.
+            index: The index of a retained entry, or the index just before the first retained entry.
 
         Raises:
-            IndexError: the group has no such entry.
+            IndexError: The group has no such entry.
         """
         ...
 
     def entries(self, group: int, first: int, last: int) -> list[bytes]:
-        """Return the entries from ``first`` to ``last``, both included.
+        """Return a range of entries.
+
+        Args:
+            group: The group number.
+            first: The first index, inclusive.
+            last: The last index, inclusive.
 
         Raises:
-            IndexError: not all of them are kept.
+            IndexError: Some of the entries are not retained.
         """
         ...
 
     def append(self, group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> Lsn:
-        """Let ``entries`` stand from index ``first`` on, and nothing after them; none of them truncates.
+        """Replace the group's log from index ``first`` on with ``entries``.
+
+        Args:
+            group: The group number.
+            first: The index of the first new entry.
+            terms: The term of each entry.
+            entries: The new entries. An empty sequence only truncates the log.
+
+        Returns:
+            The LSN of the change.
 
         Raises:
-            IndexError: there would be a gap before them, or ``first`` was trimmed or applied.
-            ReadOnly: the disk is full; nothing changed.
+            IndexError: The log would have a gap, or ``first`` has already been trimmed or applied.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         ...
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
-        """Keep no entries up to ``index``, which are in a snapshot; ``term`` is that of the entry there.
+        """Discard the entries that a snapshot covers.
 
-        Where the group's log ends before ``index``, or has another term there, it is empty afterwards.
+        If the log ends before ``index`` or has a different term there, the whole log is discarded.
+
+        Args:
+            group: The group number.
+            index: The last index to discard.
+            term: The term of the entry at ``index``.
+
+        Returns:
+            The LSN of the change.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         ...
 
     def forget(self, group: int) -> Lsn:
-        """Forget all about the group, its applied index included.
+        """Delete all Raft state of a group, including its applied index.
+
+        Args:
+            group: The group number.
+
+        Returns:
+            The LSN of the change.
 
         Raises:
-            ReadOnly: the disk is full; nothing changed.
+            ReadOnly: The disk is full. Nothing was changed.
         """
         ...
 
     def applied_index(self, group: int) -> int:
-        """Return the index up to which the group's entries are in the data, 0 where none are."""
+        """Return the index of the last entry that has been applied to the data, or 0 if there is none.
+
+        Args:
+            group: The group number.
+        """
         ...
 
     def apply(self, group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> Lsn:
-        """Store what the committed entries up to ``index`` do; after a restart all of it is there or nothing.
+        """Store the effects of committed entries atomically. After a restart, all or none of them are present.
+
+        Args:
+            group: The group number.
+            index: The new applied index.
+            keys: The engine keys that the entries write.
+            records: The record for each key.
+
+        Returns:
+            The LSN of the change.
 
         Raises:
-            IndexError: ``index`` does not go on from what is applied.
-            ReadOnly: the disk is full; nothing was stored.
+            IndexError: ``index`` does not advance from the applied index.
+            ReadOnly: The disk is full. Nothing was stored.
         """
         ...

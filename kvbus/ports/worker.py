@@ -1,4 +1,7 @@
-"""Work that would hold up a node's loop: in a process of its own for real, in virtual time in a simulated world."""
+"""The Worker port: background jobs that would block a node's event loop.
+
+A real node runs the jobs in a separate process. A simulated node runs them in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +13,37 @@ Result = TypeVar("Result")
 
 
 def keep_on() -> None:
-    """Give way to nobody: a job that has no node beside it calls this."""
+    """Do nothing. A job that does not run alongside a node uses this function as its ``give_way``."""
 
 
 class Worker(Protocol):
-    """Does one job after the other, in the order of their submission.
+    """Runs jobs one at a time, in submission order.
 
-    A job is a function of a module's top level and its argument; both, and the result, must survive pickling. It sees
-    the files of the node and nothing of its memory.
+    A job is a module-level function and its argument. The function, the argument and the result must be picklable. A
+    job can access the node's files but not its memory.
     """
 
     @property
     def give_way(self) -> Callable[[], object]:
-        """What a job is to call between two small parts of its work, so that the node goes first; for one job only.
+        """A function that a job calls between small units of work, so that the node has priority.
 
-        It survives pickling, too.
+        The function is picklable and is valid for one job only.
         """
         ...
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Do ``job(argument)`` beside the node; ``done`` is called between two of its steps.
+        """Run ``job(argument)`` in the background.
 
-        ``done`` is given the result, the exception that the job raised, or :class:`~kvbus.errors.WorkerDied`.
+        Args:
+            job: A module-level function.
+            argument: The argument for ``job``.
+            done: A callback that runs between two steps of the node. It receives the job's result, the exception that
+                the job raised, or :class:`~kvbus.errors.WorkerDied`.
         """
         ...
 
     def close(self) -> None:
-        """Take no more jobs and end; the ``done`` of what has not ended is not called any more."""
+        """Stop the worker. It accepts no more jobs, and the callbacks of unfinished jobs are not called."""
         ...

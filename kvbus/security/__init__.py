@@ -1,1 +1,1 @@
-"""Keys: the files that say who belongs to a cluster and who may use it, and how they are made."""
+"""Credentials files, which identify a cluster's nodes and authorize its clients, and their generation."""

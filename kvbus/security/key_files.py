@@ -1,10 +1,11 @@
-"""Reading key files. Keys are Z85, 40 characters, as libzmq's CURVE options take them.
+"""Parsing of credentials files. Keys are 40 characters of Z85, the form that libzmq's CURVE options accept.
 
-``cluster.key``   ``secret``: every node has it, and nobody else. While it is replaced there are two: the first is used,
-                  the other one is accepted.
-``clients.toml``  a table for each client: its public ``key`` (several while it is replaced), ``role``, and
-                  ``keyspaces`` where it may not use all. No secrets; nodes read it again when it changes.
-``NAME.key``      what a client has: the cluster's public key ``server``, its own ``public`` and ``secret``.
+- ``cluster.key`` contains the cluster's ``secret``, which only the nodes have. During a key rotation it contains two
+  keys. The first is used, and the second is still accepted.
+- ``clients.toml`` has a table for each client with its public ``key`` (several during a rotation), its ``role`` and
+  optionally the ``keyspaces`` that it is restricted to. The file contains no secrets. Nodes reload it when it changes.
+- ``NAME.key`` contains a client's credentials: the cluster's public key ``server``, and the client's own ``public`` and
+  ``secret`` keys.
 
 Source: docs/KEYS.md.
 """
@@ -27,9 +28,9 @@ from kvbus.system.text_files import decoded
 CLUSTER_FILE, CLIENTS_FILE = "cluster.key", "clients.toml"
 KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
-"""The client that is made with the cluster's keys."""
+"""The name of the client that is created together with the cluster key."""
 _OF_A_CLIENT = ("key", "role", "keyspaces")
-# A secret that an orchestrator mounts belongs to root, and is readable by the group that the program runs in.
+# A secret that an orchestrator mounts is owned by root and readable by the program's group, so allow that case.
 _OTHERS, _OTHERS_OF_ROOT = 0o077, 0o037
 
 
@@ -41,27 +42,27 @@ class KeyPair(NamedTuple):
 
 
 class ClientKey(NamedTuple):
-    """What a client shows, and the cluster's public keys that it accepts."""
+    """A client's key pair, and the cluster's public keys that the client accepts."""
 
     servers: tuple[bytes, ...]
     own: KeyPair
 
 
 def cluster_keys(folder: Path) -> tuple[KeyPair, ...]:
-    """Read the cluster's own keys, the one in use first.
+    """Read the cluster's key pairs. The active pair is first.
 
     Raises:
-        ConfigError: the file cannot be used; the message names the fix.
+        ConfigError: The file cannot be used. The message says how to fix it.
     """
     path = folder / CLUSTER_FILE
     return tuple(_pair(path, secret) for secret in _keys(path, _read_secret(path), "secret"))
 
 
 def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
-    """Read what the owner of each public key may do, out of the file ``name``.
+    """Read the permissions of each client public key from the file ``name``.
 
     Raises:
-        ConfigError: the file cannot be used; the message names the fix.
+        ConfigError: The file cannot be used. The message says how to fix it.
     """
     path = folder / name
     found: dict[bytes, Grant] = {}
@@ -74,16 +75,16 @@ def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
             if other is not grant:
                 raise ConfigError(f"{path}: [{other.name}] and [{client}] have the same key; make one of them anew")
     if not found:
-        # It may also be in the middle of being written.
+        # Reject an empty file, because it may be only partly written.
         raise ConfigError(f"{path} names no client; kvbus keygen NAME adds one")
     return found
 
 
 def client_key(path: Path) -> ClientKey:
-    """Read a client's key file.
+    """Read a client's credentials file.
 
     Raises:
-        ConfigError: the file cannot be used; the message names the fix.
+        ConfigError: The file cannot be used. The message says how to fix it.
     """
     table = _read_secret(path)
     if "server" not in table:
@@ -92,10 +93,10 @@ def client_key(path: Path) -> ClientKey:
 
 
 def read_table(path: Path) -> Mapping[str, object]:
-    """Read a TOML file; not as the configuration is, as a client would load pydantic for it.
+    """Read a TOML file. This avoids the configuration loader, which would make clients import pydantic.
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: The file cannot be read or parsed.
     """
     try:
         return tomllib.loads(decoded(path.read_bytes()))

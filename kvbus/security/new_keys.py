@@ -1,4 +1,4 @@
-"""Making key files, and replacing keys while both the old one and the new one are accepted."""
+"""Generation of credentials files, and key rotation, during which both the old and the new key are accepted."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _SECRET_MODE, _PUBLIC_MODE = 0o600, 0o644
 
 
 def make_cluster(folder: Path) -> None:
-    """Make the cluster's key and that of the first client, ``admin``.
+    """Generate the cluster key and the credentials of the first client, ``admin``.
 
     Raises:
-        ConfigError: there are keys already.
-        OSError: a file cannot be written; none is left.
+        ConfigError: The directory already contains credentials.
+        OSError: A file cannot be written. No files are left behind.
     """
     for name in (CLUSTER_FILE, CLIENTS_FILE, f"{FIRST_CLIENT}.key"):
         if (folder / name).exists():
@@ -48,7 +48,7 @@ def make_cluster(folder: Path) -> None:
         _write(folder / CLIENTS_FILE, _OF_THE_CLIENTS, _PUBLIC_MODE)
         add_client(folder, FIRST_CLIENT, "admin", ())
     except BaseException:
-        # With half of them nothing could be made here, neither these nor others.
+        # Remove partial results, which would block both a new attempt and the addition of clients.
         for name in (CLUSTER_FILE, CLIENTS_FILE):
             (folder / name).unlink(missing_ok=True)
         if is_new:
@@ -58,11 +58,11 @@ def make_cluster(folder: Path) -> None:
 
 
 def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> Path:
-    """Make a key for a new client, and put it on the nodes' list; return the client's file.
+    """Generate credentials for a new client, add it to ``clients.toml`` and return its credentials file.
 
     Raises:
-        ConfigError: there is such a client, or it cannot have this name, role or these keyspaces.
-        OSError: a file cannot be written.
+        ConfigError: The client already exists, or its name, role or keyspaces are invalid.
+        OSError: A file cannot be written.
     """
     clients = folder / CLIENTS_FILE
     if not _NAME.fullmatch(name) or name == Path(CLUSTER_FILE).stem:
@@ -80,11 +80,11 @@ def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> 
 
 
 def replace_client_key(folder: Path, name: str) -> Path:
-    """Make another key for a client; the old one is accepted until it is dropped. Return the client's file.
+    """Generate a new key for a client and return its credentials file. The old key is valid until it is dropped.
 
     Raises:
-        ConfigError: there is no such client.
-        OSError: a file cannot be written.
+        ConfigError: The client does not exist.
+        OSError: A file cannot be written.
     """
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     own, text = _new_pair(), _text(clients)
@@ -93,11 +93,11 @@ def replace_client_key(folder: Path, name: str) -> Path:
 
 
 def drop_old_client_keys(folder: Path, name: str) -> int:
-    """Have only a client's newest key accepted; return how many others there were.
+    """Revoke all of a client's keys except the newest, and return the number of revoked keys.
 
     Raises:
-        ConfigError: there is no such client.
-        OSError: the list cannot be written.
+        ConfigError: The client does not exist.
+        OSError: ``clients.toml`` cannot be written.
     """
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     text = _text(clients)
@@ -108,21 +108,21 @@ def drop_old_client_keys(folder: Path, name: str) -> int:
 
 
 def replace_cluster_key(folder: Path) -> None:
-    """Make another key for the nodes; the old one is accepted until it is dropped.
+    """Generate a new cluster key. The old key is valid until it is dropped.
 
     Raises:
-        ConfigError: a file cannot be read.
-        OSError: one cannot be written.
+        ConfigError: A file cannot be read.
+        OSError: A file cannot be written.
     """
     _write_cluster(folder, [_new_pair(), *cluster_keys(folder)])
 
 
 def drop_old_cluster_keys(folder: Path) -> int:
-    """Have only the nodes' newest key accepted; return how many others there were.
+    """Revoke all cluster keys except the newest, and return the number of revoked keys.
 
     Raises:
-        ConfigError: a file cannot be read.
-        OSError: one cannot be written.
+        ConfigError: A file cannot be read.
+        OSError: A file cannot be written.
     """
     pairs = cluster_keys(folder)
     _write_cluster(folder, pairs[:1])
@@ -130,12 +130,12 @@ def drop_old_cluster_keys(folder: Path) -> int:
 
 
 def _write_cluster(folder: Path, pairs: Sequence[KeyPair]) -> None:
-    """Write the cluster's keys in place of others, and tell the clients' files beside them."""
+    """Replace the cluster's keys, and update the clients' credentials files in the same directory."""
     servers, before = tuple(pair.public for pair in pairs), {pair.public for pair in cluster_keys(folder)}
     clients = {path: client_key(path) for path in folder.glob("*.key") if path.name != CLUSTER_FILE}
     _write_own(folder, pairs)
     for path, key in clients.items():
-        # People keep files for other clusters in the same folder.
+        # The directory may also contain credentials for other clusters.
         if before.intersection(key.servers):
             _write_client(path, ClientKey(servers, key.own))
 
@@ -145,7 +145,7 @@ def _write_own(folder: Path, pairs: Sequence[KeyPair]) -> None:
 
 
 def _give_key(folder: Path, name: str, own: KeyPair, clients: str) -> Path:
-    """Write a client's new key, and the nodes' list with it: in this order, so that no key is lost that they know."""
+    """Write a client's new credentials and then ``clients.toml``, so that nodes never list a key that was lost."""
     path = folder / f"{name}.key"
     servers = tuple(pair.public for pair in cluster_keys(folder))
     fresh = path.with_suffix(".key.new")
@@ -170,8 +170,8 @@ def _write_client(path: Path, key: ClientKey, name: str = "") -> None:
 
 
 def _write_clients(folder: Path, text: str) -> None:
-    """Write the list of clients anew, unless nodes could not read it."""
-    # It may be a link to where people keep it under version control.
+    """Replace ``clients.toml``, after checking that nodes can parse the new text."""
+    # The file may be a symbolic link into a version-controlled directory.
     path = (folder / CLIENTS_FILE).resolve()
     fresh = path.with_name(f"{path.name}.new")
     _write(fresh, text, _PUBLIC_MODE)
@@ -184,7 +184,7 @@ def _write_clients(folder: Path, text: str) -> None:
 
 
 def _write(path: Path, text: str, mode: int = _SECRET_MODE) -> None:
-    """Write a file that nobody sees half of, or with other rights."""
+    """Write a file atomically, so that it is never visible with partial contents or other permissions."""
     fresh = path.with_name(f"{path.name}.tmp")
     fresh.unlink(missing_ok=True)
     try:

@@ -1,4 +1,4 @@
-"""What a process that works for another one does first, and what the other one does before."""
+"""Set-up for child processes, in the parent before it starts them and in the child when it starts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from threading import Thread
 
 
 def import_nothing_from_here() -> None:
-    """Keep the processes that this one will start from importing files of the current folder, such as ``queue.py``."""
+    """Prevent child processes from importing modules from the working directory, such as a ``queue.py``."""
     os.environ["PYTHONSAFEPATH"] = "1"
 
 
 def serve_parent() -> None:
-    """Leave stop signals from the terminal to the parent, and end when it does."""
+    """Ignore SIGINT, which the parent handles, and exit when the parent exits."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = parent_process()
     assert parent is not None

@@ -1,7 +1,7 @@
-"""Looks host names up where nobody has to wait for it.
+"""Non-blocking DNS resolution.
 
-libzmq does it on its I/O thread, at each reconnect: one name server that does not answer stops all sockets of the
-process. So names are looked up in threads of their own, and sockets connect to numeric addresses.
+libzmq resolves names on its I/O thread at each reconnect, so one unresponsive name server blocks all sockets of the
+process. kvbus therefore resolves names in separate threads and connects sockets to numeric addresses.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from socket import SOCK_STREAM, getaddrinfo
 from threading import Thread
 
 _LOOK_UP_SECONDS = 3.0
-# A lookup that no name server answers takes up to a minute, and the next one may be answered at once.
+# Lookups may overlap, because an unanswered lookup takes up to a minute while the next may succeed immediately.
 _MAX_OPEN_LOOKUPS = 20
 
 Resolve = Callable[[str], Sequence[str]]
@@ -25,10 +25,10 @@ def resolve(host: str) -> list[str]:
 
 
 class HostNames:
-    """Looks names up, each time in a thread of its own, and keeps the newest answer.
+    """Resolves host names, with one thread per lookup, and caches the newest result.
 
-    The threads are daemons: a process ends without them. ``may_wait``: where the process may have no more threads, as
-    at its end, the caller's own looks the name up.
+    The threads are daemons, so they do not delay the exit of the process. If ``may_wait`` is true and no thread can be
+    started, for example during interpreter shutdown, the lookup runs in the calling thread.
     """
 
     def __init__(self, resolve: Resolve = resolve, *, may_wait: bool = False) -> None:
@@ -41,7 +41,7 @@ class HostNames:
         self._failures: dict[str, str] = {}
 
     def look_up(self, host: str, now: float) -> None:
-        """Begin to look ``host`` up, unless that was begun a moment ago."""
+        """Start resolving ``host``, unless a lookup started recently or too many are in progress."""
         if now - self._asked_at.get(host, -inf) < _LOOK_UP_SECONDS or self._open.get(host, 0) >= _MAX_OPEN_LOOKUPS:
             return
         self._asked_at[host] = now
@@ -56,11 +56,11 @@ class HostNames:
                 self._open[host] -= 1
 
     def may_have_changed(self, host: str) -> None:
-        """Let the next ``look_up`` begin at once."""
+        """Allow the next ``look_up`` to start immediately."""
         self._asked_at.pop(host, None)
 
     def addresses(self, host: str) -> Sequence[str]:
-        """Return the addresses of the last lookup that found some."""
+        """Return the addresses from the most recent successful lookup."""
         try:
             while True:
                 name, asked_at, found, failure = self._done.get_nowait()
@@ -76,7 +76,7 @@ class HostNames:
         return [f"tcp://{f'[{each}]' if ':' in each else each}:{port}" for each in self.addresses(host)]
 
     def failure(self, host: str) -> str:
-        """Return why the last lookup that ended found nothing; empty if it did, or if none has ended."""
+        """Return the error of the last completed lookup, or an empty string if it succeeded or none has completed."""
         return self._failures.get(host, "")
 
     def _run(self, host: str, now: float) -> None:
@@ -85,7 +85,7 @@ class HostNames:
         try:
             found = self._resolve(host)
         except (OSError, UnicodeError) as error:
-            # It has no address now. That is no reason to leave the one that it had.
+            # Record the failure, but keep the addresses from the last successful lookup.
             failure = getattr(error, "strerror", None) or str(error)
         finally:
             self._done.put((host, now, found, failure))

@@ -1,4 +1,4 @@
-"""Words for the shell: commands that messages propose must work as they are printed."""
+"""Shell quoting, so that commands suggested in messages can be run exactly as printed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shutil import which
 
 
 def shell_word(word: object) -> str:
-    """Quote an argument for a shell; what cannot be seen is written out, as in $'\\x1b', and so survives a terminal."""
+    """Quote a shell argument. Unprintable characters are escaped, as in $'\\x1b', so that they are safe to print."""
     text = str(word)
     if text.isprintable():
         return quote(text)
@@ -19,7 +19,7 @@ def shell_word(word: object) -> str:
 
 
 def own_command() -> str:
-    """Return the word that calls kvbus in the user's shell: a path where the PATH does not lead to it."""
+    """Return the command that runs kvbus in the user's shell. It is a path if kvbus is not on the PATH."""
     if which("kvbus"):
         return "kvbus"
     command = Path(sys.executable).with_name("kvbus")

@@ -1,4 +1,4 @@
-"""Text files as people have them: UTF-8 or UTF-16, with a byte order mark or without, plain or compressed by gzip."""
+"""Reading of user-supplied text files: UTF-8 or UTF-16, with or without a byte order mark, optionally gzipped."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ _HEAD_BYTES = 4
 
 
 def decoded(content: bytes) -> str:
-    r"""Return the text of a whole file, each line ended by ``\n``.
+    r"""Decode a whole file and normalize its line endings to ``\n``.
 
     Raises:
-        UnicodeDecodeError: it is neither UTF-8 nor UTF-16.
+        UnicodeDecodeError: The file is neither UTF-8 nor UTF-16.
     """
     return StringIO(content.decode(_encoding(content[:_HEAD_BYTES])), newline=None).read()
 
 
 def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWrapper:
-    """Return the text of a file that may be too long for the memory; lines keep their ends.
+    """Return a text stream for a file that may not fit in memory. Line endings are preserved.
 
-    ``encoding`` is that of a file that does not begin as UTF-16 or with a byte order mark; None: UTF-8. A byte that is
-    none in it becomes half a surrogate pair (``surrogateescape``), so that the lines around it are read.
+    ``encoding`` applies if the file has no byte order mark and does not look like UTF-16. The default is UTF-8. An
+    undecodable byte becomes a lone surrogate (``surrogateescape``), so that the other lines can still be read.
 
     Raises:
-        ConfigError: the file is no text; the message says what to do.
+        ConfigError: The file is not text. The message says what to do.
     """
     if source.peek(_HEAD_BYTES).startswith(_ZIP):
         raise ConfigError("it is a spreadsheet or a ZIP archive; save it as CSV, or unpack it")
@@ -42,7 +42,7 @@ def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWr
 
 
 def is_encoding(name: str) -> bool:
-    """Say whether a text can be read with an encoding of this name."""
+    """Return whether ``name`` is a text encoding that Python knows."""
     try:
         b"a".decode(name, "replace")
     except (LookupError, ValueError):
@@ -57,7 +57,7 @@ def _encoding(head: bytes) -> str:
         return "utf-32"
     if head.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
-    # Text begins with a letter, a quote or a bracket: in UTF-16 that is one byte that is zero and one that is not.
+    # The text starts with a letter, a quote or a bracket, which in UTF-16 is one zero byte and one non-zero byte.
     if len(head) > 1 and 0 in head[:2] and any(head[:2]):
         return "utf-16-le" if head[0] else "utf-16-be"
     return "utf-8"

@@ -1,8 +1,12 @@
-"""The asyncio shell: ZeroMQ's descriptors in the event loop, one flush a turn, one future an operation, no task.
+"""The asyncio client.
 
-``zmq.asyncio`` costs a task and a future a message, a third of the throughput. ZeroMQ's descriptors are
-edge-triggered: whoever wakes up drains until nothing is left, and whoever sends looks again. A full frame does not
-wait for its turn's end: the nodes work while the caller issues more.
+The client registers ZeroMQ's descriptors directly with the event loop and flushes once per loop iteration. It creates
+one future per operation and no tasks. ``zmq.asyncio`` creates a task and a future per message, which costs a third of
+the throughput.
+
+ZeroMQ's descriptors are edge-triggered, so every wake-up drains the socket and every send checks it again. A full frame
+is sent without waiting for the end of the iteration, so that the nodes can work while the caller issues more
+operations.
 """
 
 from __future__ import annotations
@@ -36,20 +40,38 @@ from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 _CHUNK = 8192
-"""How many operations of one get_many or put_many are open at a time."""
+"""The maximum number of operations of one batch that are in flight at a time."""
 
 
 class AsyncClient(AsyncOperations):
-    """An asyncio client of one cluster; for one event loop, standard or uvloop.
+    """An asyncio client for one cluster. It is bound to one event loop, either the standard loop or uvloop.
 
-    Arguments as for :class:`kvbus.client.Client`. Single operations return a future and start at once: what is issued
-    in one turn of the loop shares frames. A cancelled operation may still be applied.
+    Single-key operations start immediately and return a future. Operations that are issued in the same iteration of the
+    event loop are batched. A cancelled operation may still be applied.
 
-    ::
+    An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
+    applied.
+
+    Args:
+        addresses: The addresses of one or more nodes, as ``tcp://host:port``. The client discovers the other nodes.
+        keyspace: The keyspace for operations that do not name one.
+        deadline_ms: The timeout in milliseconds for operations that do not set one.
+        routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the first
+            reachable address.
+        packing: Whether operations that are issued together are batched into shared frames.
+        expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
+            belong to the cluster of the first node that the client uses.
+        key: The path of the credentials file for a secured cluster. The default is the value of the environment
+            variable ``KVBUS_KEY``. An empty string means no credentials.
+
+    Raises:
+        ConfigError: An address is malformed, or the credentials file cannot be used.
+
+    Example::
 
         async with AsyncClient(["tcp://127.0.0.1:7400"]) as client:
             reply = await client.put(b"cart", b"apple")
-            pear, plum = client.get(b"pear"), client.get(b"plum")  # under way together
+            pear, plum = client.get(b"pear"), client.get(b"plum")  # both are in flight at once
             print((await pear).values, (await plum).values)
     """
 
@@ -82,10 +104,23 @@ class AsyncClient(AsyncOperations):
         packing: bool = True,
         key: str | Path | None = None,
     ) -> Self:
-        """Open a client of the cluster at ``kvbus://host:port,host:port/keyspace``.
+        """Open a client from a cluster URL.
+
+        Args:
+            url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
+                defaults to ``default``.
+            deadline_ms: The timeout in milliseconds for operations that do not set one.
+            routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
+                first reachable address.
+            packing: Whether operations that are issued together are batched into shared frames.
+            key: The path of the credentials file for a secured cluster. The default is the value of the environment
+                variable ``KVBUS_KEY``. An empty string means no credentials.
+
+        Returns:
+            The new client.
 
         Raises:
-            ConfigError: the URL has another form.
+            ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
         addresses, keyspace = parse_url(url)
         return cls(addresses, keyspace=keyspace, deadline_ms=deadline_ms, routing=routing, packing=packing, key=key)
@@ -100,14 +135,28 @@ class AsyncClient(AsyncOperations):
         self._sweep_timer: asyncio.TimerHandle | None = None
 
     def watch(self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0) -> AsyncGenerator[Change, None]:
-        """Tell what the keys with ``prefix`` hold, and from then on what changes, for ever.
+        """Yield the current values of the keys that start with ``prefix``, and then their changes, indefinitely.
 
-        The last state of each key is told, and never an older one after a newer one; states in between may be left out.
-        A :class:`~kvbus.client.api.watch.Change` without a key says that all has been told: after what there is at the
-        beginning (which ``initial=False`` leaves out), and every ``beat_s`` seconds in which nothing changes. Where
-        none comes, nodes cannot be reached.
+        The watch delivers the latest state of every key and never delivers an older state after a newer one. It may
+        skip intermediate states.
 
-        ::
+        A :class:`~kvbus.client.api.watch.Change` whose ``key`` is None means that the watch has caught up. This marker
+        follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
+        are unreachable.
+
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            initial: Whether to yield the current values first.
+            beat_s: The heartbeat interval in seconds.
+
+        Returns:
+            An asynchronous generator of changes.
+
+        Raises:
+            ClientError: The keyspace cannot be watched, or this client is not allowed to watch it. The generator raises
+                this error.
+
+        Example::
 
             async for change in client.watch("cart/"):
                 if change.key is not None:
@@ -125,7 +174,7 @@ class AsyncClient(AsyncOperations):
 
     @asynccontextmanager
     async def _at(self, source: Source) -> AsyncGenerator[Run]:
-        """Give what runs operations at one node, over a connection of its own."""
+        """Yield a function that runs operations on one node over a dedicated connection."""
         async with AsyncClient(
             source.address,
             keyspace=self._terms.keyspace,
@@ -137,7 +186,7 @@ class AsyncClient(AsyncOperations):
             yield other._gather
 
     async def close(self) -> None:
-        """Close every connection; the client cannot be used afterwards."""
+        """Close all connections. The client cannot be used afterwards."""
         if self._closed:
             return
         self._closed = True
@@ -191,7 +240,7 @@ class AsyncClient(AsyncOperations):
         if self._closed:
             raise RuntimeError("the client is closed; open a new one")
         if os.getpid() != self._process:
-            # After a fork the connections are the parent's.
+            # After a fork, the existing connections belong to the parent.
             self._connect()
         if self._loop is not None:
             raise RuntimeError("an AsyncClient belongs to the event loop that used it first; open one in each loop")
@@ -214,7 +263,7 @@ class AsyncClient(AsyncOperations):
             self._arm()
 
     def _send(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Send within the caller's turn; replies that the sending came upon are taken after it."""
+        """Send immediately. Replies that are found while sending are read after the caller yields to the loop."""
         for connection in self._wiring.transmit():
             if connection.readable():
                 loop.call_soon(self._look_again, connection)
@@ -253,7 +302,7 @@ class AsyncClient(AsyncOperations):
         if self._loop is not None:
             self._loop.add_reader(connection.socket.fileno(), self._take_replies, connection)
             self._loop.add_reader(connection.monitor.fileno(), self._take_changes, connection)
-            # A descriptor tells of news only after a first look that found none.
+            # The descriptor is edge-triggered and signals events only after the socket was once found empty.
             self._loop.call_soon(self._take_changes, connection)
 
     def _unwatch(self, connection: Connection) -> None:

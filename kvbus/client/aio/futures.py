@@ -1,4 +1,4 @@
-"""The asyncio client's operations, and the futures that callers get for them."""
+"""The asyncio client's operation classes, and the futures that it returns to callers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ T = TypeVar("T")
 
 
 class _Steps(asyncio.Future[T]):
-    """A future with the methods through which a task runs a coroutine."""
+    """A future with the methods that a task uses to drive a coroutine."""
 
     __slots__ = ()
 
     def send(self, _: None, /) -> Any:
-        """Wait for the result, or return it as a coroutine does."""
+        """Yield the future while it is pending, or raise ``StopIteration`` with its result as a coroutine does."""
         return next(self.__await__())
 
     def throw(
@@ -30,26 +30,26 @@ class _Steps(asyncio.Future[T]):
         traceback: TracebackType | None = None,
         /,
     ) -> NoReturn:
-        """End with an error: that of the operation, or the task was cancelled, and then nobody waits for the reply."""
+        """Raise the operation's error or the task's cancellation. After a cancellation, the reply is discarded."""
         self.cancel()
         raise error if isinstance(error, BaseException) else kind
 
 
-# Type checkers take an object's class for fixed.
+# Typed as Any, because type checkers assume that an object's class never changes.
 _FUTURE_ONLY: Any = _Steps
 
 
 class ReplyFuture(_Steps[T], Coroutine[Any, Any, T]):
-    """The future of one operation, which ``asyncio.create_task`` and task groups take as well: they want coroutines.
+    """The future of one operation. It is also a coroutine, so ``asyncio.create_task`` and task groups accept it.
 
-    ``asyncio.wait`` takes futures, but none that is a coroutine, too. It puts them into a set before it looks, and so
-    does ``gather``: what has a place in a set is a future only.
+    ``asyncio.wait`` rejects futures that are also coroutines. Both ``wait`` and ``gather`` hash their arguments before
+    they check them, so ``__hash__`` turns the object into a plain future.
     """
 
     __slots__ = ()
 
     def close(self) -> None:
-        """Give the reply up."""
+        """Cancel the future and discard the reply."""
         self.cancel()
 
     def __hash__(self) -> int:
@@ -58,14 +58,14 @@ class ReplyFuture(_Steps[T], Coroutine[Any, Any, T]):
 
 
 class Awaited(Operation):
-    """An operation with a future of its own."""
+    """An operation that has its own future."""
 
     __slots__ = ("future",)
 
     future: asyncio.Future[Outcome]
 
     def settle(self, outcome: Outcome) -> None:
-        """Resolve the future, unless its owner cancelled it."""
+        """Resolve the future, unless the caller has cancelled it."""
         try:
             if isinstance(outcome, ClientError):
                 self.future.set_exception(outcome)
@@ -76,7 +76,7 @@ class Awaited(Operation):
 
 
 class Gathering:
-    """Many operations with one future, which is resolved when ``left`` of them have become none."""
+    """A batch of operations that share one future, which is resolved when ``left`` reaches zero."""
 
     __slots__ = ("future", "left")
 
@@ -86,14 +86,14 @@ class Gathering:
 
 
 class Gathered(Operation):
-    """An operation of a gathering."""
+    """An operation that belongs to a batch with a shared future."""
 
     __slots__ = ("gathering",)
 
     gathering: Gathering
 
     def settle(self, outcome: Outcome) -> None:
-        """Keep the outcome; the last one wakes the caller."""
+        """Store the outcome, and wake the caller if this was the last operation of the batch."""
         self.outcome = outcome
         gathering = self.gathering
         gathering.left -= 1

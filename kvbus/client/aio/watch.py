@@ -1,4 +1,4 @@
-"""Watching keys in an event loop: a task and a client for each node that is asked."""
+"""The asyncio client's watch, which uses one task and one client for each node that it queries."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from kvbus.client.replies import Fields, Outcome
 from kvbus.errors import BadRequest, ClientError, TooLarge, Unauthorized, UnknownKeyspace, Unsupported
 
 _MOST_WAITING = 1000
-"""So many changes wait for the caller; then nodes are asked no more until it has taken some."""
+"""The maximum number of buffered changes. When the buffer is full, the watch stops querying the nodes."""
 _PAUSE_SECONDS = 0.1
 _SHUN_SECONDS = 2.0
-"""So long another node is preferred to one that failed; and the longest pause where one after the other fails."""
+"""How long a failed node is avoided. This is also the longest backoff after repeated failures."""
 _LEAST_DEADLINE_MS = 5000
-"""A watch is not in the hurry that a client's other requests may be in."""
+"""The minimum timeout of a watch's requests, which are less urgent than the client's other requests may be."""
 _FOR_THE_CALLER = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported)
 
 
@@ -28,10 +28,10 @@ Run = Callable[[Sequence[Gathered]], Awaitable[Sequence[Outcome]]]
 
 
 class Cluster(Protocol):
-    """What a watch has to know of the cluster."""
+    """The cluster information that a watch needs."""
 
     async def hello(self) -> Fields:
-        """Return a node's introduction."""
+        """Return a node's name, cluster, version, keyspaces and limits."""
         ...
 
     async def topology(self) -> Fields:
@@ -40,12 +40,12 @@ class Cluster(Protocol):
 
 
 def _is_passing(error: BaseException) -> bool:
-    """Say whether another node, or the same one later, may do better."""
+    """Return whether a retry may succeed, either on another node or later on the same node."""
     return isinstance(error, ClientError) and not isinstance(error, _FOR_THE_CALLER)
 
 
 class AsyncWatch:
-    """One watch of a client: ``connect`` opens another one, of a single node, and gives what runs operations there."""
+    """One watch. ``connect`` opens a client for a single node and yields a function that runs operations there."""
 
     def __init__(
         self,
@@ -65,21 +65,21 @@ class AsyncWatch:
         self._prefix = prefix
         self._is_initial, self._beat_seconds = is_initial, beat_seconds
         self._changes: asyncio.Queue[Change | Exception] = asyncio.Queue(_MOST_WAITING)
-        # Who has a part of the news tells it whole, before others tell what came later.
+        # A task delivers its whole batch of changes under this lock, so that later changes cannot overtake them.
         self._telling = asyncio.Lock()
         self._tasks: dict[Source, asyncio.Task[None]] = {}
         self._partitions = 0
         self._begun: set[int] = set()
-        # Those that have been up to date since the caller last heard so.
+        # The sources that have caught up since the last heartbeat was delivered.
         self._fresh: dict[Source, None] = {}
         self._shunned: dict[str, float] = {}
 
     async def changes(self) -> AsyncGenerator[Change, None]:
-        """Yield what changes, for ever.
+        """Yield changes indefinitely.
 
         Raises:
-            ClientError: this cannot be watched, or not by this client.
-            RuntimeError: the client was closed.
+            ClientError: The keyspace cannot be watched, or this client is not allowed to watch it.
+            RuntimeError: The client was closed.
         """
         keeper = asyncio.create_task(self._keep_or_tell())
         try:
@@ -100,10 +100,10 @@ class AsyncWatch:
             await self._changes.put(error)
 
     async def _keep(self) -> None:
-        """See that each partition is watched at some node.
+        """Keep every partition watched on some node, and replace the nodes that fail.
 
         Raises:
-            Exception: what only the caller can mend.
+            Exception: An error occurred that a retry cannot fix.
         """
         told: Told | None = None
         pause = _PAUSE_SECONDS
@@ -135,7 +135,7 @@ class AsyncWatch:
                 self._shunned[source.address] = monotonic() + _SHUN_SECONDS
                 if failure is not None and not _is_passing(failure):
                     raise failure
-            # Each beginning is a look at all keys.
+            # Back off, because every restart reads all keys again.
             pause = min(2 * pause, _SHUN_SECONDS) if monotonic() - begun < _SHUN_SECONDS else _PAUSE_SECONDS
             await asyncio.sleep(pause)
 
@@ -146,7 +146,7 @@ class AsyncWatch:
         mode = str(keyspaces[self._terms.keyspace]["mode"])
 
         def is_older(one: bytes | None, other: bytes | None) -> bool:
-            # A mode's package is large, and this is rare.
+            # Import lazily, because a mode's package is large and this comparison is rarely needed.
             from kvbus.plugins import token_dots
 
             return covers(token_dots(mode, other or b""), token_dots(mode, one or b""))
@@ -155,13 +155,13 @@ class AsyncWatch:
         return Told(self._terms, self._prefix, self._partitions, is_older)
 
     async def _follow(self, told: Told, source: Source) -> None:
-        """Tell the caller what one node knows, until it fails."""
+        """Deliver the changes from one node to the caller until the node fails."""
         tells_first = self._is_initial or not self._begun.isdisjoint(source.partitions)
         async with self._connect(source) as run:
             steps = Following(told, source, Gathered, monotonic, tells_first=tells_first).steps(self._beat_seconds)
             operations = next(steps)
             while True:
-                # What was learnt goes first: a node may have nothing to tell for long.
+                # Deliver pending changes before the next request, which may block for a long time.
                 async with self._telling:
                     news, told.news = told.news, []
                     for change in news:
@@ -172,7 +172,7 @@ class AsyncWatch:
                 operations = steps.send(await run(cast("Sequence[Gathered]", operations)) if operations else ())
 
     async def _is_fresh(self, source: Source) -> None:
-        """Tell the caller that nothing is left to be told, once all nodes have said so."""
+        """Record that ``source`` has caught up, and deliver a heartbeat once all sources have."""
         self._fresh[source] = None
         if sum(len(each.partitions) for each in self._fresh) == self._partitions:
             self._fresh.clear()

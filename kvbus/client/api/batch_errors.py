@@ -1,4 +1,4 @@
-"""Errors among the replies of a batch: raised, or returned to a caller who looks at them."""
+"""Error handling for batches. An error is either raised or returned, and unread errors are detected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvbus.errors import ClientError, RequestTimeout
 
 
 class Unread:
-    """Keeps the first error that was returned to a caller who threw the replies away, for the end of the client."""
+    """Holds the first error in a result list that the caller discarded, until the client's ``with`` block exits."""
 
     __slots__ = ("error",)
 
@@ -22,9 +22,9 @@ class Unread:
         self.error: ClientError | None = None
 
     def settle(self, found: list[Outcome], raise_on_error: bool | None) -> list[Outcome]:
-        """Return a batch's outcomes, or raise the first error among them if that is wanted.
+        """Return a batch's outcomes, or raise its first error if ``raise_on_error`` is true.
 
-        Where nothing was said (None), the caller has to look at the errors.
+        If ``raise_on_error`` is None, the returned list tracks whether the caller reads it.
         """
         error = None if raise_on_error is False else first_error(found)
         if error is None:
@@ -36,7 +36,7 @@ class Unread:
         return replies
 
     def raise_error(self) -> None:
-        """Raise the error, if there is one."""
+        """Raise and clear the stored error, if there is one."""
         error, self.error = self.error, None
         if error is not None:
             raise error
@@ -48,9 +48,10 @@ def first_error(found: list[Outcome]) -> ClientError | None:
 
 
 def given_up(operations: Sequence[Operation], begin: int, end: int) -> bool:
-    """Settle what comes after ``end`` if all between ``begin`` and ``end`` ended in vain; tell whether that is so.
+    """Fail the operations from ``end`` on if all from ``begin`` to ``end`` timed out or were unreachable.
 
-    Each part of a long batch has the whole deadline, and without a node they would add up.
+    Return whether that was the case. Each chunk of a long batch has the full deadline, so the timeouts would otherwise
+    add up when no node responds.
     """
     if not all(isinstance(operation.outcome, Unreachable | RequestTimeout) for operation in operations[begin:end]):
         return False
@@ -60,9 +61,9 @@ def given_up(operations: Sequence[Operation], begin: int, end: int) -> bool:
 
 
 class Replies(list[Outcome]):
-    """Replies with errors among them. They notice when they are thrown away before anybody has looked.
+    """A list of replies that contains errors. It warns if it is discarded without having been read.
 
-    It is made like any list, for programs that do so with the type of a list that they were given.
+    It keeps the constructor of ``list``, because some programs call ``type(x)(...)`` on a list that they receive.
     """
 
     error: ClientError | None = None
@@ -70,7 +71,7 @@ class Replies(list[Outcome]):
     _process: int
 
     def watch(self, error: ClientError, unread: Unread) -> None:
-        """Expect somebody to look at ``error``, and tell ``unread`` if nobody does."""
+        """Report ``error`` to ``unread`` if this list is discarded without having been read."""
         self.error, self._unread, self._process = error, unread, os.getpid()
 
     def __radd__(self, before: object) -> list[object]:
@@ -82,7 +83,7 @@ class Replies(list[Outcome]):
         return list, (list(self),)
 
     def __del__(self) -> None:
-        # What a fork has copied is looked at by the process that made it.
+        # A forked child ignores its copy, because the parent process reads the list.
         if self.error is None or os.getpid() != self._process:
             return
         self._unread.error = self._unread.error or self.error
@@ -95,7 +96,7 @@ class Replies(list[Outcome]):
 
 
 def _reading(name: str) -> Callable[..., object]:
-    """Return a list's method that shows its items, and notes that somebody looked."""
+    """Wrap a ``list`` method that exposes items, so that calling it marks the errors as read."""
     method = cast("Callable[..., object]", getattr(list, name))
 
     def read(replies: Replies, *arguments: object) -> object:

@@ -1,4 +1,4 @@
-"""Which node is meant, or has answered."""
+"""The identity of a node, which the handshake verifies."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class MemberId(NamedTuple):
-    """A node: its cluster's name, its own, and the id of its data directory; what is empty is not known."""
+    """A node's cluster name, its own name and the id of its data directory. An empty field is unknown."""
 
     cluster: str = ""
     name: str = ""
@@ -16,11 +16,11 @@ class MemberId(NamedTuple):
 
     @classmethod
     def from_fields(cls, cluster: object, name: object, node_id: object) -> MemberId:
-        """Build it from a reply's fields; what is no text is not known."""
+        """Build an identity from the fields of a reply. A field that is not a string is treated as unknown."""
         return cls(*(each if isinstance(each, str) else "" for each in (cluster, name, node_id)))
 
 
 Expected = Mapping[str, MemberId]
-"""Who must answer, by address."""
+"""The identity of the node that must respond at each address."""
 
 ANYBODY: Expected = MappingProxyType({})

@@ -1,4 +1,4 @@
-"""``modify``: read a key, write what the caller makes of it, and begin again where somebody else was faster."""
+"""The read-modify-write loop behind ``modify``, which retries when another writer intervenes."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ Merge = Callable[[list[bytes]], Text]
 
 _WITH_TTL = (("with_ttl", True),)
 _DEADLINE_STEPS = 100
-"""In how many steps a deadline goes down: requests that are sent together share a frame where they have the same."""
-# Found by simulation: of 24 writers hardly one misses its deadline, and the nodes have few writes to refuse.
+"""The remaining time is rounded to this many steps, because only requests with equal deadlines share a frame."""
+# Tuned by simulation: with 24 writers, deadlines are rarely missed and the nodes reject few writes.
 _FIRST_PAUSE = 8
-"""The longest first pause, in times of what the try took; it doubles from try to try."""
+"""The maximum first backoff, as a multiple of the attempt's duration. It doubles with each attempt."""
 _MOST_DOUBLINGS = 10
 _PAUSE_SHARE = 1 / 4
-"""A pause takes at most this part of the time that is left."""
+"""The maximum backoff, as a fraction of the remaining time."""
 _TURN_SHARE = 9 / 10
-"""The longest wait for the turn, as a part of the deadline: what is left must do for a read and a write."""
+"""The maximum wait for earlier calls, as a fraction of the deadline. The rest must cover a read and a write."""
 _IMPATIENCE = 8
-"""The power with which pauses get shorter towards the deadline."""
+"""The exponent with which the backoff shrinks as the deadline approaches."""
 
 
 class Absent(Exception):
-    """There is no value to go on with."""
+    """The key has no value to keep."""
 
 
 def new_life(ttl_ms: int) -> int:
-    """Return the time to live that a touch gives; raise ``TypeError`` for none, which would keep the old one."""
+    """Validate the TTL of a ``touch``. None raises ``TypeError``, because ``modify`` would keep the old TTL."""
     if type(ttl_ms) is not int:
         raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
     return ttl_ms
 
 
 def same(found: list[bytes]) -> bytes:
-    """Keep the one value that there is.
+    """Return the key's only value unchanged. This is the merge function of ``touch``.
 
     Raises:
-        Absent: there is none.
-        Siblings: there are several.
+        Absent: The key has no value.
+        Siblings: The key has several values.
     """
     if not found:
         raise Absent
@@ -53,11 +53,13 @@ def same(found: list[bytes]) -> bytes:
 
 
 class Modification:
-    """One call of ``modify``: what to ask next, after which ``pause`` (seconds), until there is a ``reply``.
+    """The state of one ``modify`` call.
 
-    Calls of one client on one ``place``, keyspace and key, take turns, so that only other clients are ever faster.
-    The deadline is for all waiting together; the time that ``merge`` takes does not count. ``random`` returns numbers
-    from 0 to 1.
+    Until ``reply`` is set, the caller sleeps for ``pause`` seconds, sends the next request and passes in its outcome.
+
+    One client's calls on the same ``place`` (keyspace and key) run one at a time, so only other clients can conflict
+    with them. The deadline covers all waiting but not the time spent in ``merge``. ``random`` returns numbers from 0 to
+    1.
     """
 
     def __init__(self, own: Terms, key: object, merge: Merge, asked: Asked, random: Callable[[], float]) -> None:
@@ -80,10 +82,10 @@ class Modification:
         self.reply: PutReply | None = None
 
     def begin(self, has_turn: bool, waited: float) -> None:
-        """Take note of ``waited`` seconds until the turn came, or did not come within ``patience``.
+        """Record that the call waited ``waited`` seconds for earlier calls on the key.
 
         Raises:
-            Conflict: it did not.
+            Conflict: The wait timed out, that is, ``has_turn`` is false.
         """
         if not has_turn:
             raise Conflict(
@@ -93,7 +95,7 @@ class Modification:
         self._waited = self._try_begun = waited
 
     def request(self, make: Make[Request], now: float) -> Request:
-        """Return the next request: a read, or the write of what was made of it."""
+        """Return the next request, which is either the read or the write of the merged value."""
         self._asked_at = now
         found, deadline_ms = self._found, self._writing.deadline_ms
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
@@ -109,11 +111,12 @@ class Modification:
         return make("cas", writing.beside((("rev", found.rev),)), self._key, self._value, None)
 
     def take(self, outcome: Outcome, now: float) -> None:
-        """Take the answer to the last request.
+        """Process the outcome of the last request. Exceptions from ``merge`` propagate.
 
         Raises:
-            ClientError: the request failed, or others were faster until the deadline; then nothing was written.
-            TypeError: ``merge`` returned no value. Its own exceptions pass through.
+            ClientError: The request failed, or competing writes used up the deadline. In the second case, nothing was
+                written.
+            TypeError: ``merge`` did not return ``bytes`` or ``str``.
         """
         self._waited += now - self._asked_at
         self.pause = 0.0
@@ -126,7 +129,7 @@ class Modification:
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._begin_again(outcome)
         elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_life:
-            # A node of an earlier version does not tell how long a value lives.
+            # Nodes of older versions reject ``with_ttl``.
             self._keeps_life = False
         elif isinstance(outcome, Unsupported):
             raise Unsupported(f"in modify, {outcome.message}", details=outcome.details)
@@ -134,13 +137,13 @@ class Modification:
             raise outcome
 
     def _begin_again(self, refusal: ClientError) -> None:
-        """Read again, after a pause that grows from try to try. Whoever has waited for long goes before the others."""
+        """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""
         self._tries += 1
         took = self._waited - self._try_begun
         deadline = self._writing.deadline_ms / 1000
         left = deadline - self._waited
         if left <= took:
-            # The outcome of a write that the deadline cuts off would be unknown.
+            # Stop now, because a write that times out would have an unknown outcome.
             raise type(refusal)(
                 f"others wrote the key in each of {self._tries} tries, and nothing was written; give it a longer"
                 f" deadline_ms ({refusal.message})",

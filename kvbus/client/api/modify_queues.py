@@ -1,4 +1,4 @@
-"""Calls that change the same key one after the other."""
+"""Per-key queues that serialize ``modify`` calls."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ Call = TypeVar("Call")
 
 
 class KeyQueues(Generic[Call]):
-    """The calls under way, by keyspace and key, in the order in which they came: the first has the turn."""
+    """FIFO queues of active calls, by keyspace and key. Only the first call in each queue may run."""
 
     def __init__(self) -> None:
         self._queues: dict[tuple[str, bytes], deque[Call]] = {}
 
     def join(self, place: tuple[str, bytes], call: Call) -> bool:
-        """Add a call; say whether it has the turn at once."""
+        """Append a call and return whether it may run immediately."""
         queue = self._queues.get(place)
         if queue is None:
             self._queues[place] = deque([call])
@@ -24,7 +24,7 @@ class KeyQueues(Generic[Call]):
         return False
 
     def leave(self, place: tuple[str, bytes], call: Call) -> Call | None:
-        """Remove a call, wherever it stands, if it does; return the one that gets the turn by this."""
+        """Remove a call from any position in its queue, if present. Return the call that this unblocks, if any."""
         queue = self._queues.get(place)
         if queue is None or call not in queue:
             return None

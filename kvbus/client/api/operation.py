@@ -1,4 +1,4 @@
-"""One operation of the caller, from submission to its outcome."""
+"""A client operation, from its submission to its outcome."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ from kvbus.client.replies import Outcome
 
 WRITES = frozenset({"put", "delete", "cas", "incr"})
 PACKED = {"get": "mget", "put": "mput"}
-"""The operations that can share a frame, and the frame's own operation."""
+"""The operations that can be batched, each with the name of its batch operation."""
 
 
 class Operation:
-    """A request and, once it is settled, its ``outcome``.
+    """A request and, once it has completed, its ``outcome``. Clients subclass it to be notified of the outcome.
 
-    ``deadline`` is the machine's time at which the caller gives up, 0 before the first flush. ``tries`` counts refusals
-    after which it went elsewhere; ``due``, set by then, is the time before which it must not be sent again. ``alone``
-    keeps it out of batches. Shells derive from it to learn of the outcome.
+    Attributes:
+        deadline: The state machine's time at which the operation times out. It is 0 before the first flush.
+        tries: The number of rejections that counted towards the retry limit.
+        due: The earliest time for the next retry. It is set at the first rejection.
+        alone: Whether the operation must be sent outside of a batch.
     """
 
     __slots__ = (
@@ -52,5 +54,5 @@ class Operation:
         self.outcome: Outcome | None = None
 
     def settle(self, outcome: Outcome) -> None:
-        """Take the outcome; called exactly once."""
+        """Complete the operation with ``outcome``. This method is called exactly once."""
         self.outcome = outcome

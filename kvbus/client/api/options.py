@@ -1,4 +1,4 @@
-"""What a caller may ask for beside keys and values, and the checks that need no node."""
+"""The options of client operations, and their client-side validation."""
 
 from __future__ import annotations
 
@@ -9,19 +9,24 @@ from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest
 
 Options = tuple[tuple[str, object], ...]
-"""Request fields in a fixed order; hashable, so that operations that share them can share a frame."""
+"""Request fields in a fixed order. The tuple is hashable, so that operations can be batched by their options."""
 
 PLAIN: Options = ()
 _NUMBERS = (int, float)
 
 
 class WriteOptions(TypedDict, total=False):
-    """Options of put and delete; None means the keyspace's default.
+    """The options of writes. An option that is omitted or None takes its default.
 
-    ``w``, ``pw``: how many replicas (``pw``: primaries) must acknowledge. ``cl``: a level instead (``one``, ``quorum``,
-    ``all``, ``local_one``, ``local_quorum``, ``each_quorum``). ``ttl_ms``: expiry, from now (not for delete).
-    ``receipt``: tell what the reply is worth. ``deadline_ms``: how long to wait. ``keyspace``: another one than the
-    client's own.
+    Attributes:
+        w: The number of replicas that must acknowledge the write (a strict quorum).
+        pw: The number of the key's owners that must acknowledge the write.
+        cl: A consistency level to use instead of a number: ``one``, ``quorum``, ``all``, ``local_one``,
+            ``local_quorum`` or ``each_quorum``.
+        ttl_ms: The TTL in milliseconds, counted from now. Deletions do not accept it.
+        receipt: Whether to add a receipt that states the reply's consistency guarantee.
+        deadline_ms: The timeout in milliseconds.
+        keyspace: The keyspace to use instead of the client's default.
     """
 
     w: int | None
@@ -34,12 +39,17 @@ class WriteOptions(TypedDict, total=False):
 
 
 class ReadOptions(TypedDict, total=False):
-    """Options of get and scan; None means the keyspace's default.
+    """The options of reads and scans. An option that is omitted or None takes its default.
 
-    ``r``, ``pr``: how many replicas (``pr``: primaries) must answer. ``cl``: a level instead, as in
-    :class:`WriteOptions`. ``receipt``: tell what the reply is worth. ``explain``: tell the request's way, not for
-    scan. ``stale``: in a CP keyspace any replica may answer, with what it has.
-    ``deadline_ms``: how long to wait. ``keyspace``: another one than the client's own.
+    Attributes:
+        r: The number of replicas that must respond (a strict quorum).
+        pr: The number of the key's owners that must respond.
+        cl: A consistency level to use instead of a number, as in :class:`WriteOptions`.
+        receipt: Whether to add a receipt that states the reply's consistency guarantee.
+        explain: Whether to report the path that the request took. Scans do not support it.
+        stale: In a CP keyspace, whether any replica may respond from its local data, which may be stale.
+        deadline_ms: The timeout in milliseconds.
+        keyspace: The keyspace to use instead of the client's default.
     """
 
     r: int | None
@@ -53,13 +63,17 @@ class ReadOptions(TypedDict, total=False):
 
 
 class GetOptions(ReadOptions, total=False):
-    """Options of get: those of :class:`ReadOptions`. ``with_ttl``: tell how long the values live on."""
+    """The options of ``get`` and ``get_many``, which include those of :class:`ReadOptions`.
+
+    Attributes:
+        with_ttl: Whether to return the remaining TTL of each value.
+    """
 
     with_ttl: bool
 
 
 class CasOptions(TypedDict, total=False):
-    """Options of cas: some of :class:`WriteOptions`."""
+    """The options of ``cas``. They have the same meaning as in :class:`WriteOptions`."""
 
     ttl_ms: int | None
     receipt: bool
@@ -68,7 +82,13 @@ class CasOptions(TypedDict, total=False):
 
 
 class IncrementOptions(TypedDict, total=False):
-    """Options of incr. ``ttl_ms``: expiry of a key that this makes; one that is there keeps its own."""
+    """The options of ``incr``.
+
+    Attributes:
+        ttl_ms: The TTL in milliseconds if the increment creates the key. An existing key keeps its TTL.
+        deadline_ms: The timeout in milliseconds.
+        keyspace: The keyspace to use instead of the client's default.
+    """
 
     ttl_ms: int | None
     deadline_ms: int | None
@@ -76,37 +96,43 @@ class IncrementOptions(TypedDict, total=False):
 
 
 class TouchOptions(TypedDict, total=False):
-    """Options of touch."""
+    """The options of ``touch``. They have the same meaning as in :class:`WriteOptions`."""
 
     deadline_ms: int | None
     keyspace: str | None
 
 
 class NodeOptions(TypedDict, total=False):
-    """Options of requests about a node; ``deadline_ms``: how long to wait."""
+    """The options of requests about a node.
+
+    Attributes:
+        deadline_ms: The timeout in milliseconds.
+    """
 
     deadline_ms: int | None
 
 
 class Terms(NamedTuple):
-    """The keyspace, the deadline and the further request fields of one operation."""
+    """The keyspace, the timeout and the additional request fields of one operation."""
 
     keyspace: str
     deadline_ms: int
     options: Options
 
     def beside(self, fields: Options) -> Terms:
-        """Return these terms with further request fields."""
+        """Return these parameters with ``fields`` appended."""
         return Terms(self.keyspace, self.deadline_ms, (*self.options, *fields)) if fields else self
 
 
 def terms(own: Terms, asked: Mapping[str, object], allowed: frozenset[str], operation: str) -> Terms:
-    """Return ``own`` with what the caller asked for; ``allowed`` names the options of ``operation``.
+    """Return the defaults ``own`` combined with the caller's options ``asked``.
+
+    ``allowed`` contains the names of the options that ``operation`` accepts.
 
     Raises:
-        TypeError: an option has a name that the operation does not take, or a value of the wrong type.
-        UnicodeEncodeError: a text has no UTF-8.
-        BadRequest: a number is none that a request can carry.
+        TypeError: The operation does not accept an option, or an option has the wrong type.
+        UnicodeEncodeError: A string cannot be encoded as UTF-8.
+        BadRequest: A number is outside the range that a request can carry.
     """
     for name in asked:
         if name not in allowed:
@@ -120,7 +146,7 @@ def terms(own: Terms, asked: Mapping[str, object], allowed: frozenset[str], oper
     if deadline_ms > MAX_DEADLINE_MS:
         raise BadRequest(f"deadline_ms must be an integer from 1 to {MAX_DEADLINE_MS}")
     for name, value in asked.items():
-        # What cannot be encoded would hold up everything that is sent with it.
+        # Fail here, because a value that cannot be encoded would block every operation that is sent with it.
         if isinstance(value, str):
             value.encode()
         elif not isinstance(value, _NUMBERS) and value is not None:
@@ -136,27 +162,23 @@ def terms(own: Terms, asked: Mapping[str, object], allowed: frozenset[str], oper
 
 
 def client_terms(keyspace: str, deadline_ms: int) -> Terms:
-    """Return what holds where an operation of a client says nothing else; raise as :func:`terms`."""
-    # A whole float is taken, too.
+    """Return a client's default request parameters. Invalid arguments raise as in :func:`resolve_params`."""
+    # int() lets callers pass the timeout as a float.
     return terms(Terms(keyspace, int(deadline_ms), PLAIN), {"keyspace": keyspace}, READ_OPTIONS, "Client")
 
 
 def bytes_only(value: object, what: str) -> bytes:
-    """Return ``value`` if it is bytes.
-
-    Raises:
-        TypeError: it is not.
-    """
+    """Return ``value`` if it is ``bytes``, and raise ``TypeError`` otherwise."""
     if type(value) is bytes:
         return value
     raise TypeError(f"{what} must be bytes, not {type(value).__name__}")
 
 
 def to_bytes(value: object, what: str) -> bytes:
-    """Return a key or value as it is stored: bytes as they are, text as UTF-8.
+    """Convert a key or a value to ``bytes``. A ``str`` is encoded as UTF-8.
 
     Raises:
-        TypeError: it is neither.
+        TypeError: ``value`` is neither ``bytes`` nor ``str``.
     """
     if type(value) is bytes:
         return value

@@ -1,4 +1,4 @@
-"""A caller's arguments to operations, checked once for both shells."""
+"""Validation of the caller's arguments and construction of operations, shared by both clients."""
 
 from __future__ import annotations
 
@@ -21,21 +21,20 @@ from kvbus.client.api.options import (
 )
 
 Text = bytes | str
-"""A key or a value: text is stored as UTF-8, and comes back as bytes."""
+"""A key or a value. A ``str`` is stored as UTF-8 and is returned as ``bytes``."""
 
 Item = tuple[Text, Text] | tuple[Text, Text, bytes | None]
-"""Key, value and, where there is one, the context of an earlier reply."""
+"""A key, a value and optionally the context from an earlier reply."""
 
 Items = Iterable[Item] | Mapping[str, Text] | Mapping[bytes, Text]
 
 Asked = Mapping[str, object]
 Request = TypeVar("Request", bound=Operation)
 Make = Callable[[str, Terms, bytes | None, bytes | None, bytes | None], Request]
-"""A shell's own kind of operation."""
+"""The constructor of the operation class that a client uses."""
 
 
 def put(make: Make[Request], own: Terms, key: object, value: object, ctx: object, asked: Asked) -> Request:
-    """Return a put."""
     if asked:
         own = terms(own, asked, WRITE_OPTIONS, "put")
     if type(key) is not bytes or type(value) is not bytes:
@@ -44,21 +43,19 @@ def put(make: Make[Request], own: Terms, key: object, value: object, ctx: object
 
 
 def get(make: Make[Request], own: Terms, key: object, asked: Asked) -> Request:
-    """Return a get."""
     if asked:
         own = terms(own, asked, GET_OPTIONS, "get")
     return make("get", own, key if type(key) is bytes else to_bytes(key, "key"), None, None)
 
 
 def delete(make: Make[Request], own: Terms, key: object, ctx: object, asked: Asked) -> Request:
-    """Return a delete."""
     if asked:
         own = terms(own, asked, DELETE_OPTIONS, "delete")
     return make("delete", own, to_bytes(key, "key"), None, None if ctx is None else bytes_only(ctx, "ctx"))
 
 
 def cas(make: Make[Request], own: Terms, key: object, value: object, rev: object, asked: Asked) -> Request:
-    """Return a write that depends on the key's revision; without a value it deletes."""
+    """Build a compare-and-swap. If ``value`` is None, the operation deletes the key."""
     agreed = terms(own, {**asked, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
     if type(rev) is not int:
         raise TypeError("rev must be an int: the rev of an earlier reply, or 0 for a key that must not exist")
@@ -66,7 +63,7 @@ def cas(make: Make[Request], own: Terms, key: object, value: object, rev: object
 
 
 def incr(make: Make[Request], own: Terms, key: object, by: object, once: object, asked: Asked) -> Request:
-    """Return an increment; ``once`` is how it names itself, if it does."""
+    """Build an increment. ``once`` is its optional idempotency key."""
     agreed = terms(own, asked, INCREMENT_OPTIONS, "incr") if asked else own
     if type(by) is not int:
         raise TypeError(f"by must be an int, not {type(by).__name__}")
@@ -94,6 +91,6 @@ def gets(make: Make[Request], own: Terms, keys: Iterable[Text], asked: Asked) ->
 
 
 def about_node(make: Make[Request], own: Terms, kind: str, fields: Options, asked: Asked) -> Request:
-    """Return a request about a node: ``ping``, ``hello``, ``topology``, ``stats``."""
+    """Build a request that has no key, such as ``ping``, ``hello``, ``topology`` or ``stats``."""
     agreed = terms(own, asked, NODE_OPTIONS, kind) if asked else own
     return make(kind, agreed.beside(fields), None, None, None)

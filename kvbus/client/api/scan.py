@@ -1,4 +1,4 @@
-"""A scan: page after page until the cursor is null. Source: PROTOCOL.md, "Operations"."""
+"""Scans, which fetch pages until the cursor is null. Source: PROTOCOL.md, "Operations"."""
 
 from __future__ import annotations
 
@@ -12,10 +12,14 @@ from kvbus.errors import Internal
 
 
 class Scan:
-    """The keys with ``prefix``, partition by partition, each in key order.
+    """The state of a prefix scan. Partitions are scanned one after another, each in key order.
 
-    ``finished`` tells that there is no further page, ``degraded`` that too few replicas answered for one of them to be
-    surely complete. ``receipt`` is that of the last page. The deadline holds for each page by itself.
+    The deadline applies to each page separately.
+
+    Attributes:
+        finished: Whether the last page has been fetched.
+        degraded: Whether too few replicas responded for some page to guarantee that it is complete.
+        receipt: The receipt of the most recent page.
     """
 
     def __init__(
@@ -46,10 +50,10 @@ class Scan:
         return make("scan", self._terms.beside((*self._fixed, *cursor)), None, None, None)
 
     def take(self, reply: Fields) -> list[ScanEntry]:
-        """Return a page's entries and remember where to go on.
+        """Return the entries of a page and save its cursor.
 
         Raises:
-            Internal: the page is none.
+            Internal: The reply is not a valid page.
         """
         keys, values, cursor = reply.get("keys"), reply.get("values"), reply.get("cursor")
         if type(keys) is not list or not (cursor is None or type(cursor) is bytes):
@@ -73,7 +77,7 @@ class Scan:
 
 
 class Entries(Iterator[ScanEntry]):
-    """What a scan meets, one key after the other."""
+    """An iterator over the entries of a scan."""
 
     def __init__(self, scan: Scan, found: Generator[ScanEntry]) -> None:
         self._scan = scan
@@ -81,24 +85,24 @@ class Entries(Iterator[ScanEntry]):
 
     @property
     def degraded(self) -> bool:
-        """Whether too few replicas answered for one of the pages so far, which may have had no key at all."""
+        """Whether too few replicas responded for any page so far, including pages without keys."""
         return self._scan.degraded
 
     @property
     def receipt(self) -> Fields | None:
-        """What the last page so far is worth, if that was asked for."""
+        """The consistency guarantee of the most recent page, if a receipt was requested."""
         return self._scan.receipt
 
     def __next__(self) -> ScanEntry:
         return next(self._found)
 
     def close(self) -> None:
-        """End the scan before its end."""
+        """Stop the scan early."""
         self._found.close()
 
 
 class AsyncEntries(AsyncIterator[ScanEntry]):
-    """What a scan meets, one key after the other."""
+    """An asynchronous iterator over the entries of a scan."""
 
     def __init__(self, scan: Scan, found: AsyncGenerator[ScanEntry, None]) -> None:
         self._scan = scan
@@ -106,17 +110,17 @@ class AsyncEntries(AsyncIterator[ScanEntry]):
 
     @property
     def degraded(self) -> bool:
-        """As :attr:`Entries.degraded`."""
+        """Whether too few replicas responded for any page so far, including pages without keys."""
         return self._scan.degraded
 
     @property
     def receipt(self) -> Fields | None:
-        """As :attr:`Entries.receipt`."""
+        """The consistency guarantee of the most recent page, if a receipt was requested."""
         return self._scan.receipt
 
     async def __anext__(self) -> ScanEntry:
         return await anext(self._found)
 
     async def aclose(self) -> None:
-        """End the scan before its end."""
+        """Stop the scan early."""
         await self._found.aclose()

@@ -1,8 +1,10 @@
-"""Watching keys: which nodes to ask, what to ask them, and what is news to the caller. No socket, no clock.
+"""The logic of a watch: which nodes to query, and which changes to deliver. It uses no socket or clock.
 
-A node tells the names of keys that were written there, and the client reads them through the same node, whose own copy
-counts in each read: so it learns the newest state. After any doubt, be it another node, a restart, or more changes than
-a node remembers, it compares what it has told with all keys that the node has.
+A node reports the keys that were written on it, and the client reads those keys through the same node. The node's own
+replica takes part in each read, so the client sees the newest state.
+
+Changes may be missed when the watch moves to another node, when the node restarts, or when the node's change log
+overflows. The client then resynchronizes by comparing the state that it has delivered with all keys on the node.
 """
 
 from __future__ import annotations
@@ -23,24 +25,29 @@ from kvbus.errors import ClientError, Internal
 
 _READ_TOGETHER = 1024
 _MOST_GONE = 65_536
-"""Of so many keys that are gone it is known what was told last."""
+"""The maximum number of deleted keys whose last delivered context is remembered."""
 _AGAIN_SECONDS = 2.0
 _LONGEST_WAIT_SECONDS = 3.0
 _PATIENCE_MS = 5000
-"""So long after its wait a node is given up that has not answered: its machine may have died without a word."""
+"""How long after the end of a long poll the request times out. The node's machine may have failed silently."""
 
 Steps = Generator[Sequence[Operation], Sequence[Outcome], None]
-"""Operations to run together, and their outcomes."""
+"""A generator that yields operations to run together and receives their outcomes."""
 Run = tuple[int, int, int, int]
 IsOlder = Callable[[bytes | None, bytes | None], bool]
-"""Says whether the second context covers all that the first one, which is another one, does."""
+"""A function that returns whether the second context covers the first. The two contexts must differ."""
 
 
 class Change(NamedTuple):
-    """What a key holds from now on: several values where writes were concurrent, none where it was deleted or expired.
+    """The new state of a watched key, or a heartbeat.
 
-    ``ctx`` or ``rev`` are as in a reply to ``get``. Where ``key`` is None nothing has changed: all that there was has
-    been told, and all nodes that are asked are in touch.
+    Attributes:
+        key: The key. None marks a heartbeat, which means that the watch has caught up and that all the nodes it queries
+            are responding.
+        values: The key's values. There are several after concurrent writes, and none if the key was deleted or has
+            expired.
+        ctx: The causal context, as in the reply to ``get``.
+        rev: The revision in a CP keyspace, as in the reply to ``get``.
     """
 
     key: bytes | None
@@ -50,12 +57,16 @@ class Change(NamedTuple):
 
     @property
     def value(self) -> bytes | None:
-        """Return the one value, or None when there is none; raise as :attr:`GetReply.value`."""
+        """The key's only value, or None if it has none.
+
+        Raises:
+            Siblings: The key has several values.
+        """
         return GetReply([*self.values], self.ctx).value
 
 
 class Source(NamedTuple):
-    """A node to ask, and about which partitions."""
+    """A node to query, and the partitions to watch on it."""
 
     address: str
     member: MemberId
@@ -63,9 +74,10 @@ class Source(NamedTuple):
 
 
 def sources(topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str]) -> list[Source]:
-    """Choose as few nodes as will do for the partitions that are ``missing``, and rather none of ``shunned``.
+    """Choose a small set of nodes that covers the ``missing`` partitions, avoiding ``shunned`` nodes if possible.
 
-    A copy that is being moved is chosen only where there is no other. A Raft group's leader learns of changes first.
+    A replica that is being rebalanced is chosen only if there is no other. The leader of a Raft group is preferred,
+    because it sees changes first.
     """
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
@@ -100,7 +112,10 @@ def sources(topology: Fields, keyspace: str, missing: Sequence[int], shunned: Se
 
 
 def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
-    """Say whether each event in ``others`` is in ``runs``: (server, epoch, first counter, last counter)."""
+    """Return whether ``runs`` contains every event in ``others``.
+
+    A run is a tuple (server, epoch, first counter, last counter).
+    """
     known: dict[tuple[int, int], list[tuple[int, int]]] = {}
     for server, epoch, first, last in runs:
         known.setdefault((server, epoch), []).append((first, last))
@@ -111,7 +126,7 @@ def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
 
 
 class Told:
-    """What a caller has been told of the keys with ``prefix``; ``news`` is what it is yet to be told."""
+    """The state of the watched keys as the caller knows it. ``news`` holds the changes that await delivery."""
 
     def __init__(self, own: Terms, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
         self.terms = own
@@ -119,20 +134,21 @@ class Told:
         self.news: list[Change] = []
         self._shift = partition_shift(partitions)
         self._is_older = is_older
-        # Of each key that is there: its context or revision, and how many values it has.
+        # The context or revision of each existing key, and its number of values.
         self._tokens: dict[bytes, tuple[bytes | int | None, int]] = {}
-        # Of those that went last: the context without a value.
+        # The contexts of the most recently deleted keys.
         self._gone: dict[bytes, bytes] = {}
 
     def keys_in(self, partitions: Sequence[int]) -> set[bytes]:
-        """Return the keys that are there, as far as was told."""
+        """Return the keys in ``partitions`` that exist according to the recorded state."""
         wanted, keyspace = set(partitions), self.terms.keyspace
         return {key for key in self._tokens if partition_of(key_hash(keyspace, key), self._shift) in wanted}
 
     def take(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
-        """Note what a key holds, and whether that is news.
+        """Record the state of a key, and queue a change if the state is new and ``tells`` is true.
 
-        Return False if the nodes that answered know less than was told: they were away, or others are.
+        Return False if the reply is older than the recorded state. This happens when the responding nodes were
+        unavailable earlier, or when other nodes are unavailable now.
         """
         token = (reply.ctx if reply.rev is None else reply.rev), len(reply.values)
         before = self._tokens.get(key)
@@ -157,14 +173,14 @@ class Told:
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
         if reply.ctx == known:
-            # A value has expired, or not yet by another clock.
+            # The contexts are equal, so the value has expired by one node's clock and perhaps not yet by another's.
             return is_gone
-        # Where all nodes have forgotten a deleted key, it has no context.
+        # A deleted key has no context once all nodes have garbage-collected its tombstone.
         return bool(reply.ctx or reply.degraded) and self._is_older(reply.ctx, known)
 
 
 class Following:
-    """What is learnt from one node: of its first look the caller is told if ``tells_first``."""
+    """Follows the changes on one node. The initial state is delivered only if ``tells_first`` is true."""
 
     def __init__(
         self, told: Told, source: Source, make: Make[Operation], clock: Callable[[], float], *, tells_first: bool
@@ -175,16 +191,17 @@ class Following:
         self._clock = clock
         self._tells = tells_first
         self._may_be_older = True
-        # When to look at keys of which the node may tell nothing: values expire. A key's earliest time counts.
+        # A heap of times at which to reread keys, because the node may not report an expiry. Only a key's earliest time
+        # is valid.
         self._looks: list[tuple[float, bytes]] = []
         self._look_at: dict[bytes, float] = {}
         self._changed_at = clock()
 
     def steps(self, beat_seconds: float) -> Steps:
-        """Learn of changes for ever; no operations at all mean that the caller has been told everything.
+        """Yield the operations that follow changes indefinitely. An empty list means that the watch has caught up.
 
         Raises:
-            ClientError: the node cannot tell any more.
+            ClientError: The node can no longer serve the watch.
         """
         while True:
             position = yield from self._compare()
@@ -204,7 +221,7 @@ class Following:
             self._may_be_older = True
 
     def _compare(self) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
-        """Read all keys that the node has, and those that were told and are not there; return where to go on."""
+        """Read all keys on the node and all recorded keys that it lacks, and return the position to resume from."""
         position: object = None
         cursor: bytes | None = b""
         unseen = self._told.keys_in(self._source.partitions)
@@ -214,7 +231,7 @@ class Following:
             keys, cursor = cast("Sequence[bytes]", reply["keys"]), cast("bytes | None", reply["cursor"])
             unseen.difference_update(keys)
             yield from self._read(keys)
-        # The order of a set differs from process to process.
+        # Sort for determinism, because the order of a set differs between processes.
         yield from self._read(sorted(unseen))
         return position
 
@@ -247,7 +264,7 @@ class Following:
         return found
 
     def _read(self, keys: Sequence[bytes]) -> Steps:
-        """Read keys, and note what is news."""
+        """Read the keys and record their changes."""
         for start in range(0, len(keys), _READ_TOGETHER):
             part = keys[start : start + _READ_TOGETHER]
             outcomes = yield requests.gets(self._make, self._told.terms, part, {"with_ttl": True})

@@ -1,7 +1,8 @@
-"""Operations of one turn to frames.
+"""Batching of operations into frames.
 
-Gets and puts that share keyspace, options and replica set share a frame; everything else travels alone. The order of
-operations on one key is the machine's business.
+Gets or puts with the same keyspace, options and replica set share a frame. Every other operation has its own frame. The
+state machine, not this module, orders the operations on a key.
+
 Source: PROTOCOL.md, "Body".
 """
 
@@ -16,18 +17,19 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.wire.cbor import dumps
 
 FRAME_KEYS = 256
-"""A quarter of what a node would take: several frames on their way keep client and nodes busy at the same time."""
+"""A quarter of a node's batch limit. With several frames in flight, the client and the nodes work in parallel."""
 FRAME_BYTES = 1 << 20
 DEFAULT_DEADLINE_MS = 5000
 
 Shared = tuple[str, Terms, int, float]
-"""What operations of one frame have in common: kind, terms, replica set, deadline."""
+"""The properties that all operations in a frame share: kind, parameters, replica set and deadline."""
 
 
 class Frame:
-    """Operations that travel together to one node.
+    """Operations that are sent to one node in one request.
 
-    ``group`` is their replica set's number in the routing table; ``size_bytes`` counts what a batch holds.
+    ``group`` is the number of their replica set in the routing table. ``size_bytes`` is the total size of a batch's
+    keys, values and contexts.
     """
 
     __slots__ = ("group", "operations", "size_bytes")
@@ -38,7 +40,7 @@ class Frame:
         self.size_bytes = 0
 
     def add(self, operation: Operation) -> None:
-        """Let a get or put travel along."""
+        """Add a get or a put to the frame."""
         self.operations.append(operation)
         self.size_bytes += len(operation.key or b"") + len(operation.value or b"") + len(operation.ctx or b"")
 
@@ -78,9 +80,9 @@ class Frame:
 def pack(
     operations: Iterable[Operation], table: RoutingTable | None, *, packing: bool, batch_keys: int = FRAME_KEYS
 ) -> list[Frame]:
-    """Return the frames that carry ``operations``, which are on different keys, or gets.
+    """Group ``operations`` into frames. Only gets may share a key.
 
-    ``table`` is None where requests may go to any node; ``packing`` False gives each operation a frame of its own.
+    If ``table`` is None, the requests may go to any node. If ``packing`` is false, each operation has its own frame.
     """
     frames: list[Frame] = []
     open_frames: dict[Shared, Frame] = {}
@@ -95,7 +97,7 @@ def pack(
             frames.append(single)
             single.operations.append(operation)
             continue
-        # One turn's operations have one deadline; what waited longer must not hurry its neighbours.
+        # Operations of one flush share a deadline. An older operation must not shorten the deadline of newer ones.
         asked = (kind, terms, group, operation.deadline)
         if asked != shared:
             shared, frame = asked, open_frames.get(asked)

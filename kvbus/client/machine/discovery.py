@@ -1,4 +1,4 @@
-"""How a client gets to know a cluster: ``topology`` once and whenever it may have changed."""
+"""Cluster discovery. The client requests the topology at first use and whenever it may have changed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvbus.errors import Unauthorized, UnknownOp
 _DEADLINE_MS = 2000
 _PAUSE_SECONDS = 1.0
 _REFRESH_SECONDS = 30.0
-"""Members come and go without any trouble that would tell."""
+"""The topology is also refreshed periodically, because members can join and leave without causing any error."""
 
 
 class _Question(Operation):
@@ -25,15 +25,18 @@ class _Question(Operation):
         self.introduction = introduction
 
     def settle(self, outcome: Outcome) -> None:
-        """Hand the answer on instead of keeping it."""
+        """Pass the outcome to the discovery object instead of storing it."""
         self.introduction.answered(outcome)
 
 
 class Introduction:
-    """Asks, and keeps what was learnt: ``table`` (None until known).
+    """Requests the topology and keeps the newest routing table.
 
-    ``fresh`` is a new one that nobody has taken yet. At most one question is open, and after one there is a pause of a
-    second.
+    At most one request is in flight, and requests are at least one second apart.
+
+    Attributes:
+        table: The newest routing table, or None before the first reply.
+        fresh: A new routing table that the state machine has not applied yet.
     """
 
     def __init__(self) -> None:
@@ -44,11 +47,11 @@ class Introduction:
         self._not_before = 0.0
 
     def ask_again(self) -> None:
-        """Want the topology anew, after a pause since the last question."""
+        """Schedule a refresh, which is sent once the minimum interval since the last request has passed."""
         self._wanted = True
 
     def questions(self, now: float) -> list[Operation]:
-        """Return what is to be asked now; a node must be there to be asked."""
+        """Return the topology request if one is due. Call this method only when a node is reachable."""
         is_old = self.table is not None and now >= self._not_before + _REFRESH_SECONDS
         if not (self._wanted or is_old) or self._asking or now < self._not_before:
             return []
@@ -58,13 +61,13 @@ class Introduction:
         return [question]
 
     def answered(self, outcome: Outcome) -> None:
-        """Learn from an answer; without one, ask again later."""
+        """Update the routing table from a reply, or schedule a retry after a transient error."""
         self._asking = False
         if isinstance(outcome, Mapping):
             try:
                 table = RoutingTable.from_reply(outcome)
             except MalformedReply:
-                return  # A topology that this client cannot use: any node answers any key.
+                return  # Ignore an unusable topology. Any node can serve any key.
             if self.table is None or table.epoch >= self.table.epoch:
                 self.table = self.fresh = table
         elif not isinstance(outcome, UnknownOp | Unauthorized):

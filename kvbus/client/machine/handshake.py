@@ -1,4 +1,6 @@
-"""Who answers at an address: every new connection begins with a hello, and only the right node gets more than that.
+"""The handshake, which verifies a node's identity.
+
+Every new connection begins with a hello. The client sends nothing else until the expected node has responded.
 
 Source: PROTOCOL.md, "Who answers".
 """
@@ -17,13 +19,13 @@ from kvbus.wire.cbor import dumps
 
 PROTOCOL_VERSION = 1
 HELLO_ID = b"hello"
-"""The id of each hello; those of operations are numbers."""
+"""The request id of every hello. Operations have numeric ids."""
 _FIRST_PAUSE_SECONDS = 1.0
 _LONGEST_PAUSE_SECONDS = 30.0
 
 
 class _Greeting:
-    """A connection whose other end is not recognised: when to say hello, again after pauses that double."""
+    """The hello schedule of an unverified connection. The hello is repeated with exponential backoff."""
 
     __slots__ = ("due", "pause", "said_at")
 
@@ -33,11 +35,15 @@ class _Greeting:
 
 
 class Recognition:
-    """Says hello on new connections and judges the answers.
+    """Sends a hello on each new connection and verifies the reply.
 
-    ``expected`` names who must answer at an address. At the other ``seeds`` any member of the cluster may, and at the
-    addresses that the topology tells the member that it tells. ``cluster`` is that of the first node that was used,
-    None before. ``is_due`` tells that there is a hello to send, ``batch_keys`` the largest batch that the nodes take.
+    At an address in ``expected``, only the given node is accepted. At the other ``seeds``, any member of the cluster is
+    accepted. At an address from the topology, only the member that the topology lists there is accepted.
+
+    Attributes:
+        cluster: The cluster of the first node that was used, or None before that.
+        is_due: Whether a hello is waiting to be sent.
+        batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
     """
 
     def __init__(self, client_name: str, seeds: Sequence[str], expected: Expected) -> None:
@@ -50,23 +56,23 @@ class Recognition:
         self._members: Mapping[str, MemberId] = {}
         self._node_ids: Mapping[str, str] = {}
         self._greetings: dict[str, _Greeting] = {}
-        # What those said who were recognised.
+        # The identities that verified nodes reported, by address.
         self._told: dict[str, MemberId] = {}
 
     def connected(self, address: str) -> None:
-        """Take note of a new connection."""
+        """Start the handshake on a new connection."""
         self._greetings[address] = _Greeting()
         self.is_due = True
 
     def lost(self, address: str) -> None:
-        """Take note that a connection is gone: who answers next may be somebody else."""
+        """Forget a lost connection. A different node may respond at this address next time."""
         self._greetings.pop(address, None)
         self._told.pop(address, None)
 
     def follow(self, table: RoutingTable) -> dict[str, str]:
-        """Take over who the members are; return objections to nodes that were recognised before that was known.
+        """Apply the membership in ``table``, and return the reasons to reject nodes that were accepted earlier.
 
-        Where the members changed, all others say again who they are.
+        If the membership has changed, the hello is repeated on all unverified connections.
         """
         if (table.members, table.node_ids) == (self._members, self._node_ids):
             return {}
@@ -79,11 +85,11 @@ class Recognition:
         return self._give_up({address: objection for address, objection in found.items() if objection})
 
     def look(self, now: float) -> None:
-        """See whether it is time to say hello again."""
+        """Set ``is_due`` if a hello must be repeated."""
         self.is_due = self.is_due or any(greeting.due <= now for greeting in self._greetings.values())
 
     def hellos(self, now: float) -> list[tuple[str, bytes, bool]]:
-        """Return the requests to send now: the address, the body, and whether an earlier one was of no use."""
+        """Return the hellos to send now, each as (address, body, whether it repeats an unsuccessful hello)."""
         self.is_due = False
         found: list[tuple[str, bytes, bool]] = []
         for address, greeting in self._greetings.items():
@@ -96,14 +102,14 @@ class Recognition:
         return found
 
     def said_at(self, address: str) -> float | None:
-        """Return when the last hello went to ``address``; None where its other end is recognised, or there is none."""
+        """Return when the last hello was sent to ``address``, or None if no handshake is in progress there."""
         greeting = self._greetings.get(address)
         return None if greeting is None else greeting.said_at
 
     def objection(self, address: str, reply: Fields, *, is_alone: bool) -> str:
-        """Return why the node that sent ``reply`` to a hello is not to be used; empty if it is.
+        """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
 
-        ``is_alone``: no other node can be reached that would know of a member's new data directory.
+        ``is_alone`` means that no other node is reachable that could confirm a member's new data directory.
         """
         error = reply.get("error")
         if isinstance(error, Mapping) and cast("Fields", error).get("code") == Overloaded.code:
@@ -118,7 +124,7 @@ class Recognition:
         return objection
 
     def settle_on(self, address: str) -> dict[str, str]:
-        """Take the cluster of the node at ``address`` for the one that is meant; return objections to other nodes."""
+        """Bind the client to the cluster of the node at ``address``, and return the reasons to reject other nodes."""
         self.cluster = meant = self._told[address].cluster
         others = {other: told.cluster for other, told in self._told.items() if told.cluster != meant}
         return self._give_up({other: _other_cluster(cluster, meant) for other, cluster in others.items()})

@@ -1,6 +1,7 @@
-"""Which nodes are near a client: those of the data centres that answer the quickest.
+"""Detection of the client's local data centres, which are those with the lowest round-trip time.
 
-How long a node takes to answer a hello tells how far away it is. Of one that is busy, others in its data centre tell.
+The round-trip time is measured with the hello. Each data centre is rated by its fastest node, so that one busy node
+does not distort the result.
 """
 
 from __future__ import annotations
@@ -8,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 _ALIKE_SECONDS = 0.005
-"""Data centres that are no farther apart than that are as good as one."""
+"""Data centres whose round-trip time is within this margin of the lowest also count as local."""
 
 
 class Nearness:
-    """``near`` has the addresses of the near nodes; nothing where all are, or as long as nothing is known."""
+    """Tracks the local nodes. ``near`` holds their addresses, and is empty if all are local or none is known."""
 
     def __init__(self) -> None:
         self.near: frozenset[str] = frozenset()
@@ -20,12 +21,12 @@ class Nearness:
         self._dcs: Mapping[str, str] = {}
 
     def answered(self, address: str, seconds: float) -> None:
-        """Take note of how long a node took to answer a hello."""
+        """Record the round-trip time of a node's hello."""
         self._seconds[address] = seconds
         self._judge()
 
     def follow(self, dcs: Mapping[str, str]) -> None:
-        """Take over which data centre each address lies in."""
+        """Update the data centre of each address."""
         self._dcs = dcs
         self._judge()
 

@@ -1,4 +1,4 @@
-"""Which nodes can be reached, and which of several to ask next."""
+"""The connection state of each node, and the choice of the node for a request."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import Enum, auto
 
 
 class LinkState(Enum):
-    """A connection: not tried out yet, made to somebody who has yet to be recognised, usable, or lost."""
+    """The state of a connection. A ``CONNECTED`` connection becomes ``UP`` when the node's identity is verified."""
 
     CONNECTING = auto()
     CONNECTED = auto()
@@ -18,7 +18,7 @@ class LinkState(Enum):
 class NodeConnections:
     """The state of each node's connection, by address, in the order in which the addresses were given.
 
-    ``changed`` tells the shell that addresses came or went and that its connections must follow.
+    ``changed`` signals to the I/O layer that addresses were added or removed, so it must open or close connections.
     """
 
     def __init__(self, seeds: Sequence[str]) -> None:
@@ -28,36 +28,35 @@ class NodeConnections:
         self._overlooked: dict[str, None] = {}
         self._any_up = False
         self.changed = True
-        # Why there is no usable connection, by address.
+        # The reason why each address has no usable connection.
         self.troubles: dict[str, str] = {}
-        # Nodes to which another connection is due, as the key of this one is out of date.
+        # The nodes that need a new connection, because the current one uses outdated credentials.
         self.outdated: dict[str, None] = {}
-        # Those that are asked first; nothing: all alike.
+        # The local nodes, which are preferred. An empty set means no preference.
         self.near: frozenset[str] = frozenset()
-        # Nodes that do not let this client in.
+        # The nodes at which authentication failed.
         self._closed: dict[str, None] = {}
 
     @property
     def addresses(self) -> list[str]:
-        """Return the addresses that there should be a connection to."""
+        """The addresses to which the client should be connected."""
         return list(self._states)
 
     @property
     def any_up(self) -> bool:
-        """Tell whether a node can be reached at all."""
+        """Whether any node is reachable."""
         return self._any_up
 
     @property
     def all_closed(self) -> bool:
-        """Tell whether no node lets this client in, so that waiting is in vain."""
+        """Whether authentication failed at every node, so that waiting is pointless."""
         return len(self._closed) == len(self._states)
 
     def is_up(self, address: str) -> bool:
-        """Tell whether the node at ``address`` can be reached."""
         return self._states.get(address) is LinkState.UP
 
     def set(self, address: str, state: LinkState) -> None:
-        """Note what became of a connection; an address that is no longer wanted is ignored."""
+        """Record a connection's state. An address that is no longer in use is ignored."""
         if address in self._states:
             self._states[address] = state
             self._overlooked.pop(address, None)
@@ -67,38 +66,38 @@ class NodeConnections:
             self._any_up = LinkState.UP in self._states.values()
 
     def fail(self, address: str, reason: str, *, is_refused: bool) -> None:
-        """Note why there is no connection; ``is_refused``: because the node does not let this client in."""
+        """Record why there is no connection. ``is_refused`` means that authentication failed."""
         self.set(address, LinkState.DOWN)
         self.troubles[address] = reason
         if is_refused and address in self._states:
             self._closed[address] = None
 
     def refuse(self, address: str, reason: str) -> None:
-        """Do not use a connection, because of who answers there."""
+        """Mark a connection as unusable because its handshake was not accepted."""
         self.set(address, LinkState.CONNECTED)
         self.troubles[address] = reason
 
     def is_refused(self, address: str) -> bool:
-        """Tell whether there is a connection to somebody who is not meant."""
+        """Return whether ``address`` is connected but its handshake was not accepted."""
         return self._states.get(address) is LinkState.CONNECTED and address in self.troubles
 
     def renew(self) -> None:
-        """Send nothing more over the connections that there are, and make others when all is answered."""
+        """Stop sending on the current connections, and replace each one when its replies have arrived."""
         for address in [address for address, state in self._states.items() if state is LinkState.UP]:
             self.set(address, LinkState.CONNECTING)
             self.outdated[address] = None
 
     def overlook(self, address: str) -> None:
-        """Wait no longer for somebody who takes connections and does not say who it is."""
+        """Stop waiting for a peer that accepts connections but does not respond to the hello."""
         self._overlooked[address] = None
 
     def silent(self) -> str | None:
-        """Return an address where somebody takes connections and has not said who it is; None without any."""
+        """Return an address that accepted a connection but has not responded to the hello, or None."""
         connected = (address for address, state in self._states.items() if state is LinkState.CONNECTED)
         return next((address for address in connected if address not in self.troubles), None)
 
     def follow(self, members: Iterable[str]) -> list[str]:
-        """Want connections to the seeds and to ``members``, and to nobody else; return who was dropped."""
+        """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
         wanted = dict.fromkeys((*self._seeds, *members))
         dropped = [address for address in self._states if address not in wanted]
         self.changed = self.changed or bool(dropped) or any(address not in self._states for address in wanted)
@@ -108,18 +107,19 @@ class NodeConnections:
         return dropped
 
     def shun(self, address: str, until: float) -> None:
-        """Ask others first until then."""
+        """Prefer other nodes to ``address`` until the given time."""
         self._shunned[address] = until
 
     def shun_near(self, address: str, until: float) -> None:
-        """Ask others first until then, and far ones if ``address`` is near."""
+        """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
         for each in self.near if address in self.near else (address,):
             self._shunned[each] = max(until, self._shunned.get(each, until))
 
     def choose(self, replicas: Sequence[str], place: int, now: float) -> str | None:
-        """Return the node to ask: the live replica at ``place``, counted round, else a live node; None without any.
+        """Return the node for a request, or None if no node is up.
 
-        Near ones go first. A node that is shunned is asked only when nobody else is there.
+        The choice is the live replica at index ``place`` (modulo their number), or any live node if no replica is
+        available. Local nodes are preferred. A node that is being avoided is chosen only as a last resort.
         """
         everybody = self._states
         choices: list[Iterable[str]] = [replicas, everybody] if replicas else [everybody]
@@ -134,7 +134,7 @@ class NodeConnections:
         return live[place % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
-        """Return the first address that can be reached; None while an earlier one is still being tried."""
+        """Return the first reachable address, or None while an earlier address is still connecting."""
         second_choice: str | None = None
         for address, state in self._states.items():
             if address in self.troubles or address in self._overlooked:

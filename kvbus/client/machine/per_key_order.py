@@ -1,7 +1,10 @@
-"""Which operations may be sent: of those on one key, the next goes when the one before has its outcome.
+"""Per-key ordering of a client's operations.
 
-So order holds whatever nodes they go to, and also where one is refused and sent again. Gets of a key go side by side,
-as do deletes, increments, and writes that depend on the same revision. Puts that ask for the same travel in one frame.
+An operation is sent only when the previous operation on its key has completed. The order therefore holds even if the
+operations go to different nodes or one of them is retried.
+
+Consecutive gets of a key may be in flight together. The same applies to deletes, to increments and to writes that
+expect the same revision. Consecutive puts with the same options are sent in one frame.
 """
 
 from __future__ import annotations
@@ -15,17 +18,17 @@ from kvbus.client.machine.batching import FRAME_BYTES, Frame
 from kvbus.core.ordering.per_key_order import KeyOrder
 
 _DEADLINE_SHARE = 0.1
-"""A frame has one deadline: so much less time than it asked for an operation may get."""
+"""The fraction of its timeout that an operation may lose by joining a frame, since a frame has one deadline."""
 
 
 class KeyOrders:
-    """All operations that were submitted and have no outcome, by keyspace and key."""
+    """All submitted operations that have not completed, by keyspace and key."""
 
     def __init__(self) -> None:
         self._orders: dict[str, KeyOrder[Operation]] = {}
 
     def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
-        """Start the clocks of new operations; return those that may be sent. The others wait here."""
+        """Set the deadlines of new operations and return those that may be sent. The others are queued."""
         begun: list[Operation] = []
         known: Terms | None = None
         order, seconds = KeyOrder[Operation](), 0.0
@@ -48,7 +51,7 @@ class KeyOrders:
         return begun
 
     def ended(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Note that operations on one keyspace have their outcomes; return those that may be sent instead."""
+        """Record that operations in one keyspace have completed, and return the operations that this unblocks."""
         if not operations or operations[0].key is None:
             return []
         order = self._orders[operations[0].terms.keyspace]
@@ -61,7 +64,7 @@ class KeyOrders:
         return begun
 
     def fill(self, frame: Frame, batch_keys: int) -> None:
-        """Let puts that wait for one of ``frame`` go with it, as far as there is room."""
+        """Add queued puts to ``frame`` if they are waiting for a put in it, until the frame is full."""
         first = frame.operations[0]
         order = self._orders.get(first.terms.keyspace)
         if order is None or not order.anything_waits or first.kind != "put" or first.alone:
@@ -77,7 +80,7 @@ class KeyOrders:
                 frame.add(order.begin(key))
 
     def take_back(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return those of a frame's operations that may be sent again: of puts on one key only the first."""
+        """Return the operations of a frame that may be resent. Puts after the first on a key are queued again."""
         firsts: dict[bytes | None, Operation] = {}
         for operation in operations:
             firsts.setdefault(operation.key, operation)
@@ -89,7 +92,7 @@ class KeyOrders:
         return list(firsts.values())
 
     def overdue(self, now: float) -> list[Operation]:
-        """Forget what still waits at its deadline, and return it."""
+        """Remove and return the queued operations whose deadline has passed."""
         found: list[Operation] = []
         for order in self._orders.values():
             if order.anything_waits:
@@ -100,14 +103,15 @@ class KeyOrders:
         return found
 
     def waiting(self) -> int:
-        """Return how many operations wait here."""
+        """Return the number of queued operations."""
         return sum(1 for order in self._orders.values() if order.anything_waits for _ in order.waiting())
 
 
 def _are_interchangeable(one: Operation, other: Operation) -> bool:
-    """Say whether it is all the same which of two operations on a key comes first.
+    """Return whether two operations on the same key may take effect in either order.
 
-    Of writes that depend on one revision a single one succeeds; many tasks that change a key would else queue up.
+    Only one of several writes that expect the same revision can succeed. Sending them together avoids a long queue when
+    many tasks update one key.
     """
     if one.kind != other.kind:
         return False

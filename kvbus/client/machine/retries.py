@@ -1,4 +1,4 @@
-"""Which refusals mean another try, where and when."""
+"""The retry policy: which errors are retried, on which node and after what delay."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ MAX_TRIES = 4
 SHUN_SECONDS = 1.0
 A_MOMENT_SECONDS = 0.025
 _TO_CONNECT_SECONDS = 0.2
-"""Before the last try: the time to learn of other nodes, and to connect to them."""
+"""The delay before the last attempt, which leaves time to discover other nodes and connect to them."""
 
 
 class Retries:
-    """Judges errors that say that nothing was applied. ``is_direct``: all goes to one node; nobody else is asked."""
+    """Decides whether to retry definite errors. With ``is_direct``, all requests go to a single node."""
 
     def __init__(self, links: NodeConnections, ask_for_topology: Callable[[], object], *, is_direct: bool) -> None:
         self._links = links
@@ -26,12 +26,16 @@ class Retries:
         self._is_direct = is_direct
 
     def goes_again(self, operation: Operation, error: ClientError, address: str, crowded: bool, now: float) -> bool:
-        """Say whether a failed operation is to be sent again, once it is ``due``. ``crowded``: alone it might work."""
+        """Return whether to retry a failed operation, and set its ``due`` time.
+
+        ``crowded`` means that the operation was part of a batch and might succeed on its own.
+        """
         operation.due = now
         if not error.definite:
             return False
         if crowded and isinstance(error, BadRequest | TooLarge):
-            # A neighbour's fault refuses a whole batch, and a long reply leaves no room for the last ones.
+            # One invalid operation makes the node reject the whole batch, and a large reply may have no room for the
+            # last results.
             operation.alone = True
             return True
         if isinstance(error, Overloaded):
@@ -39,7 +43,7 @@ class Retries:
             self._links.shun(address, operation.due)
         elif isinstance(error, ShuttingDown):
             self._links.shun(address, now + SHUN_SECONDS)
-            # It may have left for good, and be the only one that is known here so far.
+            # The node may have left permanently, and it may be the only node that the client knows.
             self._ask_for_topology()
             if operation.tries == MAX_TRIES - 2:
                 operation.due += _TO_CONNECT_SECONDS
@@ -47,7 +51,7 @@ class Retries:
             self._links.shun(address, now + A_MOMENT_SECONDS)
             self._ask_for_topology()
         elif isinstance(error, NoQuorum) and not self._is_direct and not operation.tries:
-            # What one node cannot reach another one may, best in another data centre.
+            # Another node, preferably in another data centre, may reach the replicas that this node cannot.
             self._links.shun_near(address, now + A_MOMENT_SECONDS)
         elif error.details.get("cause") == WITHDRAWN:
             self._links.renew()

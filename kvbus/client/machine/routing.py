@@ -1,4 +1,4 @@
-"""Which nodes hold a key, from a node's reply to ``topology``. Source: PROTOCOL.md, "Routing"."""
+"""The routing table, built from a node's reply to ``topology``. Source: PROTOCOL.md, "Routing"."""
 
 from __future__ import annotations
 
@@ -11,20 +11,29 @@ from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 
 ANY_NODE = -1
-"""The group of what any node can answer."""
+"""The replica set number of requests that any node can serve."""
 NO_GROUPS: Mapping[str, int] = {}
 NO_DCS: Mapping[str, str] = {}
 _HASH = "mmh3_x64_128"
 
 
 class RoutingTable:
-    """Replica sets by number; keys with the same replicas, in whatever order, share one.
+    """Maps keys to numbered replica sets. Partitions with the same replicas, in any order, share a number.
 
-    ``groups[number]`` lists the replicas' client addresses. ``members`` are the nodes by theirs, ``node_ids`` the ids
-    of all by name. A node may tell no address: it is reached only by the one that the client was given.
-    ``owners[partition]`` holds positions in ``nodes``, the addresses and ids of all. ``raft_groups`` is how many groups
-    the partitions of a keyspace share: a group's replicas are those of its first partition. ``dcs`` names each
-    address's data centre. ``holders`` are the nodes that own anything, where some own nothing.
+    Args:
+        epoch: The epoch of the topology.
+        nodes: The client address and identity of every node. A node that advertises no address is reachable only
+            through an address that the client was given.
+        owners: The owners of each partition, as indexes into ``nodes``.
+        raft_groups: The number of Raft groups in each CP keyspace. A group's replicas are the owners of its first
+            partition.
+        dcs: The data centre of each address.
+
+    Attributes:
+        groups: The client addresses of the replicas in each replica set.
+        members: The identities of the nodes, by client address.
+        node_ids: The ids of all nodes, by name.
+        holders: The addresses of the nodes that own a partition. It is empty if every node owns one.
     """
 
     def __init__(
@@ -55,10 +64,10 @@ class RoutingTable:
 
     @classmethod
     def from_reply(cls, reply: Fields) -> RoutingTable:
-        """Build the table.
+        """Build the table from a reply to ``topology``.
 
         Raises:
-            MalformedReply: the reply lacks something, contradicts itself or uses another hash.
+            MalformedReply: The reply is incomplete or inconsistent, or it names an unknown hash function.
         """
         nodes, owners, epoch = reply.get("nodes"), reply.get("owners"), reply.get("epoch")
         if reply.get("hash") != _HASH or not isinstance(nodes, list) or not isinstance(owners, list):
@@ -92,12 +101,12 @@ def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
 
 
 def _member(node: object) -> tuple[str, MemberId]:
-    """Return a node's client address and who it is."""
+    """Return a node's client address and identity."""
     fields = cast("Fields", node if isinstance(node, Mapping) else {})
     address = fields.get("client", 0)
     if not isinstance(address, str | None):
         raise MalformedReply("a node of the topology has no client address")
-    if address is None or is_wildcard(address):  # An earlier version tells where it listens, which may be everywhere.
+    if address is None or is_wildcard(address):  # Older versions report their listen address, which may be a wildcard.
         address = ""
     return address, MemberId.from_fields("", fields.get("name"), fields.get("node_id"))
 

@@ -1,22 +1,22 @@
-"""The client as a pure machine: operations in, frames and outcomes out. No socket, no clock.
+"""The client's pure state machine. It turns operations into frames and outcomes, and uses no socket or clock.
 
-Rules:
+Invariants:
 
-- Every operation is settled exactly once: by its answer, or by the machine at its deadline and a margin.
-- A write that may have reached a node is never sent again; when its connection is lost the outcome is unknown.
-- A read whose connection is lost, and anything that a node refused for reasons of its own (``shutting_down``,
-  ``overloaded``, ``stale_epoch``) with nothing applied, goes to another replica within the deadline.
-- A new connection carries a hello and nothing else until the node that is meant has answered it.
-- Operations on one key take effect in the order of their submission: see :mod:`kvbus.client.machine.per_key_order`.
+- Every operation completes exactly once, either with its reply or with a timeout shortly after its deadline.
+- A write that may have reached a node is never resent. If its connection is lost, its outcome is unknown.
+- A read whose connection is lost is retried on another replica within the deadline. The same applies to any operation
+  that a node definitely rejected with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
+- A new connection carries only hellos until the expected node has responded.
+- Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
 
-An operation's way::
+The life cycle of an operation::
 
-    submitted ──flush──► waiting ──flush──► in flight ──answer──► settled
+    submitted ──flush──► waiting ──flush──► in flight ──reply───► completed
                             ▲  (a node is up)   │
                             └── retry: delayed ◄┘
 
-The shell calls :meth:`ClientMachine.flush` after every turn in which something happened, or as soon as ``submit`` says
-that frames are full, and sends what it returns.
+The I/O layer calls :meth:`ClientMachine.flush` after every loop iteration in which something happened, and as soon as
+``submit`` reports full frames. It sends the frames that ``flush`` returns.
 """
 
 from __future__ import annotations
@@ -49,20 +49,20 @@ from kvbus.wire.cbor import CborError, decode_map
 Routing = Literal["topology", "direct"]
 
 MARGIN_SECONDS = 0.25
-"""How long after the deadline the client gives up: the node's own answer at the deadline says more."""
+"""How long after the deadline the client times out. The node's own timeout reply is more informative."""
 SWEEP_SECONDS = 0.025
-"""How often the shell should call ``sweep`` while something is open."""
+"""How often the I/O layer should call ``sweep`` while operations are pending."""
 REQUEST_BYTES = 16 << 20
 MAX_OPEN = 262_144
 MAX_UNANSWERED = 8192
-"""How many frames are on their way at most: a node keeps 16,384 unread replies for a client."""
+"""The maximum number of frames in flight. A node buffers 16,384 unread replies per client."""
 _FLUSH_OPERATIONS = 16_384
 _HELLO = 0
-"""The request id of hellos: whether one was sent matters to nobody, as it is said again."""
+"""The ``Send.request_id`` of hellos. A failure to send a hello is ignored, because hellos are repeated."""
 
 
 class Send(NamedTuple):
-    """Effect: send ``body`` to ``address``; report ``request_id`` to ``not_sent`` if that fails."""
+    """An instruction to send ``body`` to ``address``. If sending fails, pass ``request_id`` to ``not_sent``."""
 
     address: str
     request_id: int
@@ -76,15 +76,20 @@ class _Request(NamedTuple):
 
 
 class ClientMachine:
-    """All state of one client. Times are seconds of one monotonic clock, given by the shell.
+    """The complete state of one client. Times are seconds on a monotonic clock, which the I/O layer supplies.
 
-    ``routing`` "topology" learns the cluster's table and sends each request straight to a replica; "direct" sends
-    everything to the first of ``addresses`` that can be reached. ``packing`` False puts each operation into a frame
-    of its own. ``client_name`` introduces the client to the nodes; ``first_home`` (any number, best a random one)
-    spreads clients over the replicas. ``expected``: see :class:`kvbus.client.machine.handshake.Recognition`.
+    A client keeps using the same replica of each replica set while it can. When one node coordinates all writes to a
+    key, the key's versions have a single actor, which is the cheapest case everywhere. The client's requests are also
+    processed together in that node's ticks.
 
-    A client stays with one replica of a group while it can: the versions of a key whose writes one node coordinates
-    have one actor, which is the cheap case everywhere, and what it sends meets in one node's ticks.
+    Args:
+        addresses: The seed addresses.
+        routing: ``"topology"`` fetches the routing table and sends each request to a replica. ``"direct"`` sends all
+            requests to the first reachable address.
+        packing: Whether operations may share a frame.
+        client_name: The name that the client reports in its hello.
+        first_home: Any number, preferably random. It spreads clients over the replicas.
+        expected: See :class:`kvbus.client.machine.handshake.Handshakes`.
     """
 
     def __init__(
@@ -118,10 +123,11 @@ class ClientMachine:
         self._enough = FRAME_KEYS
 
     def submit(self, operation: Operation) -> bool:
-        """Take an operation; it leaves with the next flush. The operation itself is the ticket.
+        """Queue an operation for the next flush. Its outcome is delivered through the operation itself.
 
-        Returns True when a frame's worth waits for each replica set: flushed now, it keeps the nodes busy while the
-        caller issues more. Never while earlier operations could not leave: they would be packed again each time.
+        Return True if enough operations are queued to fill a frame for each replica set. Flushing at that point keeps
+        the nodes busy while the caller issues more. The result is always False while earlier operations are waiting to
+        be sent, because every flush would batch them again.
         """
         submitted = self._submitted
         submitted.append(operation)
@@ -129,17 +135,17 @@ class ClientMachine:
 
     @property
     def busy(self) -> bool:
-        """Tell whether anything is open, so that ``sweep`` must be called."""
+        """Whether any operation is pending, in which case ``sweep`` must be called."""
         return bool(self._open or self._waiting or self._delayed or self._submitted)
 
     @property
     def sendable(self) -> bool:
-        """Tell whether a flush would send something."""
+        """Whether a flush would send something."""
         is_ready = bool(self._submitted or self._waiting) and self.links.any_up and self._has_room()
         return is_ready or self._recognition.is_due
 
     def flush(self, now: float) -> list[Send]:
-        """Pack what was submitted and what waits; return the frames to send, in order."""
+        """Batch the submitted and waiting operations, and return the frames to send, in order."""
         self._admit(now)
         sends: list[Send] = []
         if self._recognition.is_due:
@@ -182,7 +188,7 @@ class ClientMachine:
         return sends
 
     def received(self, address: str, body: bytes, now: float) -> None:
-        """Take one reply: settle its operations, or send them elsewhere."""
+        """Process one reply, and complete or retry each of its operations."""
         try:
             reply = decode_map(body)
         except CborError:
@@ -194,7 +200,7 @@ class ClientMachine:
             if request_id == HELLO_ID:
                 self._recognise(address, reply, now)
             else:
-                # It came after the client gave up, or answers a frame that the node could not read.
+                # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
             return
         operations = self._close(request_id).frame.operations
@@ -220,12 +226,12 @@ class ClientMachine:
         self._learn(now)
 
     def outdated(self) -> list[str]:
-        """Return the nodes to connect to anew, which owe no answer any more."""
+        """Return the addresses that need a new connection and have no request in flight."""
         asked = {request.address for request in self._open.values()}
         return [address for address in self.links.outdated if address not in asked]
 
     def link_changed(self, address: str, state: LinkState, now: float) -> None:
-        """Follow a connection; what was in flight on a lost one goes elsewhere or fails."""
+        """Record a connection's new state. If it was lost, retry its reads and fail its writes."""
         self.links.set(address, state)
         if state is not LinkState.CONNECTED:
             self._lost(address, now)
@@ -233,11 +239,11 @@ class ClientMachine:
             self._recognition.connected(address)
 
     def link_failed(self, address: str, reason: str, *, is_refused: bool = False) -> None:
-        """Take note that there is no connection to ``address``, and why: perhaps this client is not let in."""
+        """Record why ``address`` has no connection. ``is_refused`` means that authentication failed."""
         self.links.fail(address, reason, is_refused=is_refused)
 
     def not_sent(self, request_id: int, now: float) -> None:
-        """Take back a frame that the socket refused: nothing of it left."""
+        """Requeue a frame that the socket did not accept. No part of the frame was sent."""
         if request_id == _HELLO:
             return
         request = self._close(request_id)
@@ -247,7 +253,7 @@ class ClientMachine:
         self._taken_back += len(operations)
 
     def sweep(self, now: float) -> None:
-        """Settle what is past its deadline."""
+        """Fail the operations whose deadline has passed."""
         late = now - MARGIN_SECONDS
         for request_id in [number for number, request in self._open.items() if request.deadline < late]:
             request = self._close(request_id)
@@ -268,7 +274,7 @@ class ClientMachine:
             operation.settle(crowded_out())
 
     def close(self) -> None:
-        """Settle everything that is open: what was never sent failed, the outcome of the rest is unknown."""
+        """Fail all pending operations. The failure is definite unless the operation is in flight."""
         for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed = [], [], []
@@ -277,7 +283,7 @@ class ClientMachine:
                 operation.settle(unknown("the client was closed before the answer came", "client closed"))
 
     def _admit(self, now: float) -> None:
-        """Start the clock of what is new; end the pause of what was delayed."""
+        """Set the deadlines of new operations, and release the retries whose delay has passed."""
         if self._submitted:
             operations, self._submitted = self._submitted, []
             room = MAX_OPEN - self._open_operations - len(self._waiting) - len(self._delayed) - self._orders.waiting()
@@ -290,7 +296,7 @@ class ClientMachine:
             self._delayed = [operation for operation in self._delayed if operation.due > now]
 
     def _has_room(self) -> bool:
-        """Tell whether frames may leave: an eighth of those that may be on their way, so that packing them pays."""
+        """Return whether an eighth of the in-flight window is free, which makes batching more frames worthwhile."""
         return len(self._open) <= MAX_UNANSWERED * 7 // 8
 
     def _home(self, group: int, now: float) -> str | None:
@@ -298,7 +304,8 @@ class ClientMachine:
             address = self.links.first(now)
         else:
             table = self._introduction.table
-            # Until the members are known, another node may be one of another cluster with the same name.
+            # Until the members are known, use only the first node. Others may belong to a different cluster with the
+            # same name.
             replicas = (
                 self._first_used if table is None else table.holders if group == ANY_NODE else table.groups[group]
             )
@@ -314,7 +321,7 @@ class ClientMachine:
         return request
 
     def _ended_apart(self, operations: Sequence[Operation]) -> None:
-        """Let what waited for ``operations`` go, which are on any keyspaces."""
+        """Unblock the operations that were waiting for ``operations``, which may be in different keyspaces."""
         for operation in operations:
             self._waiting += self._orders.ended([operation])
 
@@ -323,14 +330,14 @@ class ClientMachine:
             (self._delayed if operation.due > now else self._waiting).append(operation)
 
     def _not_taken(self, operation: Operation, now: float) -> Outcome:
-        """Return the outcome of an operation that never left."""
+        """Return the error for an operation that was never sent."""
         if not self._has_room() or self._home(ANY_NODE, now) is not None:
             return crowded_out()
         silent = None if self.links.any_up else self.links.silent()
         return unreachable(self.links) if silent is None else no_answer(operation, silent)
 
     def _recognise(self, address: str, reply: Fields, now: float) -> None:
-        """Take the answer to a hello: use the connection, or say why not."""
+        """Process the reply to a hello, and either mark the connection as up or record why it was rejected."""
         said_at = self._recognition.said_at(address)
         if said_at is None:
             return
@@ -365,7 +372,7 @@ class ClientMachine:
             self._introduction.ask_again()
 
     def _learn(self, now: float) -> None:
-        """Follow a topology that came in: connections to new members, none to members that left."""
+        """Apply a new topology: connect to new members and disconnect from those that have left."""
         introduction = self._introduction
         if introduction is not None and introduction.fresh is not None:
             table, introduction.fresh = introduction.fresh, None
@@ -373,7 +380,7 @@ class ClientMachine:
             self._refuse(self._recognition.follow(table))
             self._nearness.follow(table.dcs)
             self.links.near = self._nearness.near
-            # One that has left still answers what it was asked.
+            # Keep connections with requests in flight, because a node that has left still replies to them.
             asked = [request.address for request in self._open.values()]
             for address in self.links.follow((*table.members, *asked)):
                 self._lost(address, now)

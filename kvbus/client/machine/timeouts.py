@@ -1,4 +1,4 @@
-"""What becomes of operations that no node answered."""
+"""The errors for operations that received no reply."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from kvbus.errors import RequestTimeout, Unauthorized
 
 
 def timeout(operation: Operation, address: str) -> Outcome:
-    """Return the outcome of an operation that was sent to ``address``."""
+    """Return the error for an operation that was sent to ``address`` and timed out."""
     if operation.kind in WRITES:
         return unknown(f"no answer from {address} within {operation.terms.deadline_ms} ms", "deadline")
     return no_answer(operation, address)
 
 
 def no_answer(operation: Operation, address: str) -> Outcome:
-    """Return the outcome of an operation that changed nothing, as nobody answers at ``address``."""
+    """Return the error for an operation that had no effect and timed out waiting for ``address``."""
     message = f"no answer from {address} within {operation.terms.deadline_ms} ms"
     fix = "ask again, set a longer deadline_ms, or check that this is a node's client address"
     return RequestTimeout(f"{message}; {fix}", details={"cause": "deadline"})
 
 
 def unknown(what: str, cause: str) -> Outcome:
-    """Return the outcome of a write that may have been applied."""
+    """Return the error for a write that may have been applied."""
     return RequestTimeout(f"{what}; a write may have been applied: read to know", details={"cause": cause})
 
 
 def crowded_out() -> Outcome:
-    """Return the outcome of an operation for which there was no room."""
+    """Return the error for an operation that timed out in the client's queue."""
     return Unreachable("too many operations were issued before it; issue fewer at a time or set a longer deadline_ms")
 
 
 def unreachable(links: NodeConnections) -> Outcome:
-    """Return the outcome of an operation that no node could be sent."""
+    """Return the error for an operation that could not be sent to any node."""
     if links.all_closed:
         by_reason: dict[str, list[str]] = {}
         for name in links.addresses:

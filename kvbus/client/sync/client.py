@@ -1,4 +1,4 @@
-"""The blocking shell: send, poll, receive. No thread of its own, no event loop."""
+"""The blocking client. It sends, polls and receives in the calling thread and needs no event loop."""
 
 from __future__ import annotations
 
@@ -27,24 +27,32 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 
 class Client(BlockingOperations):
-    """A blocking client of one cluster; safe to share between threads.
+    """A blocking client for one cluster. Threads can share it.
 
-    ``addresses``: one or more nodes, ``tcp://host:port``; the others are learnt from them. ``keyspace``: used where an
-    operation names none. ``deadline_ms``: how long an operation may take where it says nothing else. ``routing``:
-    "topology" sends each request to a replica, "direct" all to the first address that can be reached. ``packing``:
-    whether operations that are issued together share frames. ``expected``: which node must answer at an address, where
-    that is known; elsewhere all that are used belong to one cluster, that of the first. ``key``: the file with this
-    client's key, for a cluster that has keys; if it is not given, that of the variable KVBUS_KEY.
+    An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
+    applied.
 
-    ::
+    Args:
+        addresses: The addresses of one or more nodes, as ``tcp://host:port``. The client discovers the other nodes.
+        keyspace: The keyspace for operations that do not name one.
+        deadline_ms: The timeout in milliseconds for operations that do not set one.
+        routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the first
+            reachable address.
+        packing: Whether operations that are issued together are batched into shared frames.
+        expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
+            belong to the cluster of the first node that the client uses.
+        key: The path of the credentials file for a secured cluster. The default is the value of the environment
+            variable ``KVBUS_KEY``. An empty string means no credentials.
+
+    Raises:
+        ConfigError: An address is malformed, or the credentials file cannot be used.
+
+    Example::
 
         with Client(["tcp://127.0.0.1:7400"]) as client:
             reply = client.put(b"cart", b"apple")
             client.put(b"cart", b"apple,pear", ctx=reply.ctx)
             client.get(b"cart").value  # b"apple,pear"
-
-    Every operation raises a :class:`kvbus.errors.ClientError`; its ``definite`` tells whether surely nothing was
-    applied.
     """
 
     def __init__(
@@ -63,7 +71,7 @@ class Client(BlockingOperations):
         self._routing: Routing = routing
         self._key = key
         self._closed = False
-        # One for each process that a fork has made: another thread may have held the parent's for ever.
+        # Keyed by process id. If another thread holds the lock during a fork, the child's copy stays locked forever.
         self._turns = {os.getpid(): Turns()}
         self._connect()
 
@@ -78,10 +86,25 @@ class Client(BlockingOperations):
         expected: Expected = ANYBODY,
         key: str | Path | None = None,
     ) -> Self:
-        """Open a client of the cluster at ``kvbus://host:port,host:port/keyspace``.
+        """Open a client from a cluster URL.
+
+        Args:
+            url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
+                defaults to ``default``.
+            deadline_ms: The timeout in milliseconds for operations that do not set one.
+            routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
+                first reachable address.
+            packing: Whether operations that are issued together are batched into shared frames.
+            expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
+                must belong to the cluster of the first node that the client uses.
+            key: The path of the credentials file for a secured cluster. The default is the value of the environment
+                variable ``KVBUS_KEY``. An empty string means no credentials.
+
+        Returns:
+            The new client.
 
         Raises:
-            ConfigError: the URL has another form.
+            ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
         where, keyspace = parse_url(url)
         return cls(
@@ -95,14 +118,30 @@ class Client(BlockingOperations):
         )
 
     def watch(self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0) -> Generator[Change, None, None]:
-        """Tell what the keys with ``prefix`` hold, and from then on what changes, for ever.
+        """Yield the current values of the keys that start with ``prefix``, and then their changes, indefinitely.
 
-        The last state of each key is told, and never an older one after a newer one; states in between may be left out.
-        A :class:`~kvbus.client.api.watch.Change` without a key says that all has been told: after what there is at the
-        beginning (which ``initial=False`` leaves out), and every ``beat_s`` seconds in which nothing changes. Where
-        none comes, nodes cannot be reached. It has connections and a thread of its own, until the generator is closed.
+        The watch delivers the latest state of every key and never delivers an older state after a newer one. It may
+        skip intermediate states.
 
-        ::
+        A :class:`~kvbus.client.api.watch.Change` whose ``key`` is None means that the watch has caught up. This marker
+        follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
+        are unreachable.
+
+        The watch uses its own thread and connections until the generator is closed.
+
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            initial: Whether to yield the current values first.
+            beat_s: The heartbeat interval in seconds.
+
+        Returns:
+            A generator of changes.
+
+        Raises:
+            ClientError: The keyspace cannot be watched, or this client is not allowed to watch it. The generator raises
+                this error.
+
+        Example::
 
             for change in client.watch("cart/"):
                 if change.key is not None:
@@ -126,13 +165,13 @@ class Client(BlockingOperations):
         return changes_in_thread(watch)
 
     def close(self) -> None:
-        """Close every connection; the client cannot be used afterwards."""
+        """Close all connections. The client cannot be used afterwards."""
         self._closed = True
         if os.getpid() != self._process:
             return
         turns = self._turns[self._process]
         if turns.is_nested:
-            # A signal's handler leaves the connections to the call that it interrupted.
+            # This is a signal handler. The interrupted call closes the connections.
             return
         call = Call(())
         try:
@@ -143,7 +182,7 @@ class Client(BlockingOperations):
                 self._is_changing = False
                 turns.tell()
         finally:
-            # In this order: a signal's handler may raise in between.
+            # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
             turns.leave()
 
@@ -156,19 +195,20 @@ class Client(BlockingOperations):
             first_home=getrandbits(16),
             expected=self._expected,
         )
-        # ZeroMQ's sockets must not be touched without the lock, their descriptors may be waited for.
+        # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = poll()
         self._takers: dict[int, tuple[Callable[[Connection], None], Connection]] = {}
         self._opened: list[Connection] = []
         self._wiring = Wiring(self._machine, self._watch, self._unwatch, Credentials(self._key))
-        # Last: a signal's handler may raise before.
+        # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
 
     def _begin_change(self, turns: Turns) -> None:
-        """Begin to change the client's state; who has done so sets ``_is_changing`` back.
+        """Mark the start of an update to the client's state. The caller resets ``_is_changing`` afterwards.
 
-        If that is set already, a signal's handler raised an exception in the middle of a change, and requests or
-        replies may be lost. New connections are made then, over which reads go again.
+        If the flag is already set, a signal handler raised an exception during an earlier update, and requests or
+        replies may have been lost. The client then reconnects and resends its reads. Writes in flight fail with an
+        unknown outcome.
         """
         if self._is_changing:
             self._wiring.give_up()
@@ -181,7 +221,7 @@ class Client(BlockingOperations):
         self._is_changing = True
 
     def _run(self, operations: Sequence[Operation]) -> None:
-        """Submit the operations and wait until all are settled; of several threads one waits for the network."""
+        """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
         process = os.getpid()
         turns = self._turns.get(process) or self._turns.setdefault(process, Turns())
         if turns.is_nested:
@@ -192,13 +232,13 @@ class Client(BlockingOperations):
             turns.enter(call)
             with turns.lock:
                 if process != self._process:
-                    # After a fork the connections are the parent's.
+                    # After a fork, the existing connections belong to the parent.
                     self._connect()
                 if self._closed:
                     raise RuntimeError("the client is closed; open a new one")
                 self._begin_change(turns)
                 if turns.leads(call):
-                    # What happened to the connections since the last call decides where requests go.
+                    # Process connection events since the last call first, because they affect routing.
                     self._take(self._poller.poll(0))
                 for operation in operations:
                     self._machine.submit(operation)
@@ -212,12 +252,12 @@ class Client(BlockingOperations):
                 else:
                     call.wait()
         finally:
-            # In this order: a signal's handler may raise in between.
+            # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
             turns.leave()
 
     def _run_apart(self, operations: Sequence[Operation]) -> None:
-        """Run the operations over connections of their own."""
+        """Run the operations on a temporary client with separate connections."""
         keyspace, deadline_ms, _ = self._terms
         with Client(
             self._addresses,
@@ -231,7 +271,7 @@ class Client(BlockingOperations):
             other._run(operations)
 
     def _advance(self, turns: Turns) -> None:
-        """Wait for the network, and do what is to be done then."""
+        """Wait for network events, process them and send any requests that became ready."""
         ready = self._poller.poll(self._patience_ms)
         with turns.lock:
             self._begin_change(turns)
@@ -244,21 +284,21 @@ class Client(BlockingOperations):
             turns.tell()
 
     def _take(self, ready: Sequence[tuple[int, int]]) -> None:
-        """Take what the connections have."""
+        """Process replies and events on the ready descriptors, and expire overdue operations."""
         for descriptor, _ in ready:
             if descriptor in self._takers:
                 take, connection = self._takers[descriptor]
                 take(connection)
         self._machine.sweep(monotonic())
         self._wiring.follow()
-        # A descriptor tells of news only after a first look that found none.
+        # The descriptor is edge-triggered and signals events only after the socket was once found empty.
         opened, self._opened = self._opened, []
         for connection in opened:
             if not connection.socket.closed:
                 self._wiring.take_changes(connection)
 
     def _exchange(self) -> None:
-        """Send all that can be sent, and take the replies that sending came upon: no descriptor tells of them."""
+        """Send all ready requests and read any replies, since sending can consume a descriptor's read signal."""
         while readable := [connection for connection in self._wiring.transmit() if connection.readable()]:
             for connection in readable:
                 self._wiring.take_replies(connection)

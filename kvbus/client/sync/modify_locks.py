@@ -1,4 +1,4 @@
-"""Whose turn it is among threads that modify a key through one client."""
+"""Per-key locks that serialize the ``modify`` calls of threads that share a client."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from kvbus.client.api.modify_queues import KeyQueues
 
 
 class ModifyingThreads:
-    """The threads of one process that are in ``modify``: of those on one key, who came first goes first.
+    """The threads of one process that are in ``modify``. Calls on the same key run in arrival order.
 
-    A call within another one of the same thread, by its merge function or a signal's handler, waits for nobody: who
-    has the turn may be waiting for this thread.
+    A nested call on the same thread, from a merge function or a signal handler, does not wait. Waiting could deadlock,
+    because the holder of the key's lock may be waiting for this thread.
     """
 
     def __init__(self) -> None:
@@ -26,10 +26,10 @@ class ModifyingThreads:
 
     @contextmanager
     def turn(self, change: Modification, clock: Callable[[], float]) -> Generator[None]:
-        """Wait for the turn, and have it in the block.
+        """Acquire the key's lock and hold it for the duration of the block.
 
         Raises:
-            Conflict: it did not come in time.
+            Conflict: The wait for the lock timed out.
         """
         thread = get_ident()
         if thread in self._threads:
@@ -38,7 +38,7 @@ class ModifyingThreads:
         mine = Lock()
         mine.acquire()
         try:
-            # First of all: from here on a signal's handler must not ask for the guard.
+            # Register the thread first, so that a signal handler does not try to acquire the guard from here on.
             self._threads.add(thread)
             with self._guard:
                 has_turn = self._queues.join(change.place, mine)
@@ -48,7 +48,7 @@ class ModifyingThreads:
                 change.begin(has_turn, clock() - begun)
             yield
         finally:
-            # In a child that was forked meanwhile, a thread that it does not have may hold the guard.
+            # If the process has forked in the meantime, the guard may be held by a thread that the child does not have.
             if os.getpid() == self._process:
                 self._leave(change, mine)
             self._threads.discard(thread)

@@ -1,4 +1,4 @@
-"""A blocking client's operations, whatever carries them: the shells derive from this."""
+"""The operations of a blocking client, independent of the transport. Concrete clients derive from this class."""
 
 from __future__ import annotations
 
@@ -33,11 +33,13 @@ from kvbus.errors import ClientError
 
 CLIENT_NAME = "kvbus-python/blocking"
 _CHUNK = 8192
-"""How many operations of one get_many or put_many are open at a time."""
+"""The maximum number of operations of one batch that are in flight at a time."""
 
 
 class BlockingOperations(ABC):
-    """Every operation raises a :class:`kvbus.errors.ClientError`; its ``definite`` tells whether surely nothing was
+    """The base class of blocking clients.
+
+    An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
     applied.
     """
 
@@ -47,12 +49,12 @@ class BlockingOperations(ABC):
         self._terms = own
         self._clock, self._pause, self._random = clock, pause, random
         self._unread = Unread()
-        # One for each process that a fork has made: the parent's threads are not in the child.
+        # Keyed by process id, because a forked child does not have its parent's threads.
         self._modifying = {os.getpid(): ModifyingThreads()}
 
     @abstractmethod
     def close(self) -> None:
-        """Close every connection; the client cannot be used afterwards."""
+        """Close all connections. The client cannot be used afterwards."""
 
     def __enter__(self) -> Self:
         return self
@@ -66,54 +68,116 @@ class BlockingOperations(ABC):
 
     @abstractmethod
     def _run(self, operations: Sequence[Operation]) -> None:
-        """Submit the operations and wait until all are settled."""
+        """Submit the operations and wait until all of them have an outcome."""
 
     def put(self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
-        """Write one value in place of what is there.
+        """Store ``value`` under ``key``.
 
-        With the ``ctx`` of an earlier reply it replaces only what that reply covers, so that a write which its author
-        has not seen stays as a sibling; with ``b""`` it replaces nothing that lives.
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
+                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
 
-        Options: :class:`~kvbus.client.api.options.WriteOptions`.
+        Returns:
+            The acknowledgement, whose ``ctx`` covers this write.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
         """
         return cast("PutReply", self._one(requests.put(Operation, self._terms, key, value, ctx, options)))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> GetReply:
-        """Read one key. Options: :class:`~kvbus.client.api.options.GetOptions`."""
+        """Read the value of ``key``.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.GetOptions`.
+
+        Returns:
+            The key's values and their context. ``values`` is empty if the key does not exist.
+
+        Raises:
+            ClientError: The operation failed.
+        """
         return cast("GetReply", self._one(requests.get(Operation, self._terms, key, options)))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
-        """Delete a key, or with ``ctx`` what that covers.
+        """Delete ``key``.
 
-        Options: :class:`~kvbus.client.api.options.WriteOptions` without ``ttl_ms``.
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
+                all versions.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
+
+        Returns:
+            The acknowledgement, whose ``ctx`` covers this deletion.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
         """
         return cast("PutReply", self._one(requests.delete(Operation, self._terms, key, ctx, options)))
 
     def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
-        """Write, or with no value delete, only if the key is still at revision ``rev``; 0: if it does not exist.
+        """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
-        For CP keyspaces. The failure is :class:`~kvbus.errors.Conflict`, whose ``details["rev"]`` is the present one.
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The new value, or None to delete the key.
+            rev: The expected revision, from an earlier reply. 0 requires that the key does not exist.
+            **options: See :class:`~kvbus.client.api.options.CasOptions`.
+
+        Returns:
+            The acknowledgement, whose ``rev`` is the new revision.
+
+        Raises:
+            Conflict: The key is at another revision, which ``details["rev"]`` contains.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
         """
         operation = requests.cas(Operation, self._terms, key, value, rev, options)
         return cast("PutReply", self._one(operation))
 
     def incr(self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]) -> int:
-        """Add ``by`` to the number at ``key``, 0 where there is none, and return the new one.
+        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces only).
 
-        For CP keyspaces. After a :class:`~kvbus.errors.RequestTimeout` it may have been done or not. With an ``id`` of
-        your own (at most 64 bytes) it can be asked for again within an hour, and is done once.
+        Args:
+            key: The key. A missing key counts as 0.
+            by: The amount to add.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
+                increment is applied only once.
+            **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
 
-        Options: :class:`~kvbus.client.api.options.IncrementOptions`.
+        Returns:
+            The new number.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
         """
         return cast("int", self._one(requests.incr(Operation, self._terms, key, by, id, options)))
 
     def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
     ) -> list[GetReply | ClientError]:
-        """Read many keys; each has its own reply or error, in the order of ``keys``.
+        """Read several keys in a batch. Each key succeeds or fails independently.
 
-        ``raise_on_error=True``: raise the first error instead, after the last answer. Without it an error that nobody
-        has looked at is raised where the client's block ends; False leaves all to you.
+        Args:
+            keys: The keys to read.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.GetOptions`.
+
+        Returns:
+            A reply or an error for each key, in the order of ``keys``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
         """
         operations = requests.gets(Operation, self._terms, keys, options)
         return cast("list[GetReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
@@ -121,10 +185,20 @@ class BlockingOperations(ABC):
     def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]:
-        """Write many items, ``(key, value)`` or ``(key, value, ctx)``; each has its own reply or error, in order.
+        """Write several keys in a batch. Each key succeeds or fails independently.
 
-        ``raise_on_error=True``: raise the first error instead, after the last answer. Without it an error that nobody
-        has looked at is raised where the client's block ends; False leaves all to you.
+        Args:
+            items: A mapping from keys to values, or an iterable of ``(key, value)`` or ``(key, value, ctx)`` tuples.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
+
+        Returns:
+            A reply or an error for each item, in the order of ``items``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
         """
         operations = requests.puts(Operation, self._terms, items, options)
         return cast("list[PutReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
@@ -132,22 +206,49 @@ class BlockingOperations(ABC):
     def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]:
-        """Delete many keys; errors as in :meth:`put_many`."""
+        """Delete several keys in a batch. Each key succeeds or fails independently.
+
+        Args:
+            keys: The keys to delete.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
+
+        Returns:
+            A reply or an error for each key, in the order of ``keys``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
+        """
         operations = [requests.delete(Operation, self._terms, key, None, options) for key in keys]
         return cast("list[PutReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
 
     def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
-        """Read the siblings of ``key``, write what ``merge`` makes of them with their context.
+        """Read ``key``, call ``merge`` on its values and write the result with the context of the read.
 
-        ``merge`` gets no value where the key is absent. A concurrent write stays as a sibling: the next call merges it.
-        In a CP keyspace there are no siblings: ``merge`` is called again until nobody has written in between. Where
-        that does not come about within the deadline, the failure is :class:`~kvbus.errors.Conflict`.
-        The value keeps its time to live, unless ``ttl_ms`` gives it another one. Calls on one key through one client
-        take turns, in their order; the wait counts for the deadline.
+        In an AP keyspace, a concurrent write remains as a sibling, which the next call merges. In a CP keyspace, the
+        client repeats the read and calls ``merge`` again until no other write intervenes.
 
-        Options: :class:`~kvbus.client.api.options.WriteOptions`.
+        Calls on the same key through the same client run one at a time, in the order in which they were made. The wait
+        for earlier calls counts towards the deadline.
 
-        ::
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            merge: A function that receives the list of current values and returns the new value. The list is empty if
+                the key does not exist.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the value keeps its
+                remaining TTL.
+
+        Returns:
+            The acknowledgement of the write.
+
+        Raises:
+            Conflict: Competing writes or earlier calls on the key used up the deadline. Nothing was written.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+
+        Example::
 
             client.modify(b"cart", lambda found: b",".join(sorted({*found, b"pear"})))
         """
@@ -163,10 +264,19 @@ class BlockingOperations(ABC):
         return change.reply
 
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
-        """Have the value of ``key`` live for ``ttl_ms`` from now on; return False where there is none.
+        """Set the TTL of the value stored under ``key``.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            ttl_ms: The new TTL in milliseconds, counted from now.
+            **options: See :class:`~kvbus.client.api.options.TouchOptions`.
+
+        Returns:
+            True if the TTL was set, or False if the key has no value.
 
         Raises:
-            Siblings: there are several.
+            Siblings: The key has several values.
+            ClientError: The operation failed, as in :meth:`modify`.
         """
         try:
             self.modify(key, same, ttl_ms=new_life(ttl_ms), **options)
@@ -183,12 +293,22 @@ class BlockingOperations(ABC):
         page_keys: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> Entries:
-        """Iterate over the keys with ``prefix``, partition by partition; ``page_keys`` (≤ 1000) are fetched at a time.
+        """Iterate over the keys that start with ``prefix``, one partition after another.
 
-        ``with_ttl``, beside ``with_values``: tell in an entry's ``ttls_ms`` how long its values live on.
-        ``degraded`` of what this returns tells, at the end, whether all of them are surely there.
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            with_values: Whether to return the values as well as the keys.
+            with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
+            page_keys: The number of keys to fetch per request, at most 1000.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each page.
 
-        ::
+        Returns:
+            An iterator over the entries. If its ``degraded`` is true after the last entry, keys may be missing.
+
+        Raises:
+            ClientError: A page could not be fetched. The iterator raises this error.
+
+        Example::
 
             for key, values, degraded in client.scan(b"user:", with_values=True):
                 ...
@@ -197,12 +317,17 @@ class BlockingOperations(ABC):
         return Entries(scan, self._pages(scan))
 
     def pipeline(self, *, raise_on_error: bool | None = None) -> Pipeline:
-        """Collect operations and send them together at the end of the block.
+        """Create a pipeline, which collects operations and sends them together when its ``with`` block exits.
 
-        ``raise_on_error=True``: the block ends with the first error. Without it each ``result()`` raises its own, and
-        the block the first one whose ticket you did not keep; False leaves all to you.
+        Args:
+            raise_on_error: True makes the block raise the first error on exit. None makes it raise the first error
+                whose ticket you did not keep. False makes it raise nothing. A ticket's ``result()`` always raises the
+                error of its own operation.
 
-        ::
+        Returns:
+            The pipeline, for use in a ``with`` statement.
+
+        Example::
 
             with client.pipeline(raise_on_error=True) as batch:
                 written = batch.put(b"a", b"1")
@@ -212,26 +337,76 @@ class BlockingOperations(ABC):
         return Pipeline(self._terms, self._many, raise_on_error, self._unread)
 
     def ping(self, **options: Unpack[NodeOptions]) -> None:
-        """Ask any node for a sign of life."""
+        """Check that a node responds. The client chooses the node.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Raises:
+            ClientError: The operation failed.
+        """
         self._about_node("ping", PLAIN, options)
 
     def hello(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Return a node's name, cluster, version, keyspaces and limits."""
+        """Describe one node of the cluster.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The node's name, cluster, version, keyspaces and limits.
+
+        Raises:
+            ClientError: The operation failed.
+        """
         return self._about_node("hello", (("client", CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
 
     def topology(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Return the nodes and the owners of each partition, as a node knows them."""
+        """Fetch one node's view of the topology.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The nodes of the cluster and the owners of each partition.
+
+        Raises:
+            ClientError: The operation failed.
+        """
         return self._about_node("topology", PLAIN, options)
 
     def stats(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Return a node's counters and gauges by name."""
+        """Fetch one node's statistics.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The node's counters and gauges by name.
+
+        Raises:
+            ClientError: The operation failed.
+        """
         return cast("Fields", self._about_node("stats", PLAIN, options).get("stats", {}))
 
     def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
-        """Send ``admin.OPERATION`` with these request fields to one node; return its reply.
+        """Send the administrative request ``admin.OPERATION`` to one node.
 
-        It concerns the node that is asked: name it as the only address, with ``routing="direct"``.
+        The request affects the node that receives it. To choose the node, open the client with only that address and
+        ``routing="direct"``.
+
         Source: PROTOCOL.md, "Faults".
+
+        Args:
+            operation: The name of the operation, without the ``admin.`` prefix.
+            fields: The fields of the request.
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The fields of the node's reply.
+
+        Raises:
+            ClientError: The operation failed.
         """
         return self._about_node(f"admin.{operation}", tuple((fields or {}).items()), options)
 

@@ -1,4 +1,4 @@
-"""Threads that share a client: one waits for the network on behalf of all (the pattern "leader and followers")."""
+"""The leader/followers pattern for threads that share a client: one thread polls the network for all."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _LOOK_SECONDS = 1.0
 
 
 class Call:
-    """What one thread waits for."""
+    """The operations that one thread is waiting for."""
 
     __slots__ = ("_news", "_operations", "_settled", "_told", "has_ended", "is_under_way")
 
@@ -23,12 +23,12 @@ class Call:
         self._told = False
         self._news: SimpleQueue[None] = SimpleQueue()
         self.has_ended = False
-        """Set by whoever makes the call when it leaves, whatever happened."""
+        """Set by the calling thread when it leaves the call, even after an exception."""
         self.is_under_way = False
-        """Set once the client has all of its operations."""
+        """Set once all of the operations have been submitted to the state machine."""
 
     def is_over(self) -> bool:
-        """Tell whether all operations are settled; any thread may ask."""
+        """Return whether all operations have an outcome. Any thread may call this method."""
         operations, settled = self._operations, self._settled
         while settled < len(operations) and operations[settled].outcome is not None:
             settled += 1
@@ -40,26 +40,27 @@ class Call:
         return [operation for operation in self._operations if operation.outcome is None]
 
     def tell(self) -> None:
-        """Wake its thread, once, if all is settled."""
+        """Wake the calling thread if all operations have an outcome. The thread is notified only once."""
         if not self._told and self.is_over():
             self._told = True
             self.wake()
 
     def wake(self) -> None:
-        """Have its thread look."""
+        """Wake the calling thread, so that it checks its state again."""
         self._news.put(None)
 
     def wait(self) -> None:
-        """Wait until there is something to look at; not for ever, since a signal's handler may have cut a wake-up."""
+        """Wait for a wake-up. The wait has a timeout, because a signal handler may have interrupted the notifier."""
         with suppress(Empty):
             self._news.get(timeout=_LOOK_SECONDS)
 
 
 class Turns:
-    """The calls that the threads of one process are in.
+    """The active calls of the threads in one process.
 
-    ``lock`` guards the client's state and sockets; nobody waits for the network while it is held. Of the threads that
-    wait for replies one leads: it alone waits for the network, and tells the others when theirs have come.
+    ``lock`` guards the client's state and sockets. No thread waits for the network while it holds the lock. One of the
+    waiting threads is the leader. Only the leader polls the network, and it wakes the other threads when their replies
+    have arrived.
     """
 
     def __init__(self) -> None:
@@ -70,16 +71,16 @@ class Turns:
 
     @property
     def is_nested(self) -> bool:
-        """Whether this thread is in a call already: a signal came, and its handler uses the client, too."""
+        """Whether this thread is already in a call, which happens when a signal handler uses the client."""
         call = self._calls.get(get_ident())
         return call is not None and not call.has_ended
 
     def enter(self, call: Call) -> None:
-        """Begin a call."""
+        """Register the current thread's call."""
         self._calls[get_ident()] = call
 
     def leave(self) -> None:
-        """End a call; if nobody leads, have another one do it."""
+        """Unregister the current thread's call. If no leader remains, wake another thread to take over."""
         call = self._calls.pop(get_ident(), None)
         with self._election:
             if self._leader is call:
@@ -91,7 +92,7 @@ class Turns:
                     break
 
     def leads(self, call: Call) -> bool:
-        """Tell whether this call leads; it does from here on if no other one does."""
+        """Make ``call`` the leader if there is none, and return whether it is the leader."""
         leader = self._leader
         if leader is None or leader.has_ended:
             with self._election:
@@ -100,12 +101,12 @@ class Turns:
         return self._leader is call
 
     def under_way(self) -> list[Operation]:
-        """Return what threads wait for and the client has taken; the lock is held."""
+        """Return the submitted operations that threads are still waiting for. The caller must hold the lock."""
         calls = [call for call in list(self._calls.values()) if call.is_under_way and not call.has_ended]
         return [operation for call in calls for operation in call.unsettled()]
 
     def tell(self) -> None:
-        """Wake the threads that have all that they wait for."""
+        """Wake the threads whose operations are all complete."""
         if len(self._calls) > 1:
             for call in list(self._calls.values()):
                 call.tell()

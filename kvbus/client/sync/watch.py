@@ -1,4 +1,4 @@
-"""Watching keys without an event loop of one's own: a thread has one."""
+"""The blocking client's watch, which runs an asyncio watch in a background thread."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LOOK_SECONDS = 0.1
 
 
 def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Generator[Change, None, None]:
-    """Yield what ``watch`` does, which is called in a loop of its own; its errors come out here."""
+    """Run ``watch`` in a thread with its own event loop, yield its changes and re-raise its errors."""
     told: Queue[Change | BaseException] = Queue(_MOST_WAITING)
     is_over = Event()
 
@@ -62,7 +62,7 @@ def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Gene
     finally:
         is_over.set()
         while thread.is_alive():
-            # An error of its own has to find room.
+            # Drain the queue, because the thread may be blocked on adding an error to it.
             try:
                 told.get(timeout=_LOOK_SECONDS)
             except Empty:

@@ -1,4 +1,4 @@
-"""Where to connect to for a node: each address of its host's name in turn."""
+"""Rotation through the IP addresses of a node's host name."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _LONGEST_REST_SECONDS = 8.0
 
 
 class Attempts:
-    """Goes through a node's addresses while it has no connection, with pauses that grow from round to round.
+    """Tries each address of a disconnected node in turn, with a growing backoff between rounds.
 
-    ``is_named``: the address has a host's name in it; else there is one thing to connect to.
+    ``is_named`` is true if the address contains a host name. Otherwise there is only one endpoint to try.
     """
 
     def __init__(self, names: HostNames, address: str, now: float, *, pause: float = 0.0) -> None:
@@ -31,11 +31,11 @@ class Attempts:
 
     @property
     def has_more(self) -> bool:
-        """Whether an address is left that was not tried in this round."""
+        """Whether an address remains untried in this round."""
         return any(endpoint not in self._tried for endpoint in self._endpoints)
 
     def next(self, now: float) -> str | None:
-        """Return what to connect to now, if anything."""
+        """Return the endpoint to connect to now, or None if no attempt is due."""
         self._endpoints = self._found(now)
         if not (self._tried and self.has_more):
             if now < self._due:
@@ -50,16 +50,16 @@ class Attempts:
         return None
 
     def rest(self, now: float, chance: float) -> None:
-        """Wait for longer, as the node does not let this client in; ``chance``, from 0 to 1, parts it from others."""
+        """Back off for longer after an authentication failure. ``chance``, from 0 to 1, adds jitter."""
         self._pause = min(max(self._pause, _LONGEST_PAUSE_SECONDS) * 2, _LONGEST_REST_SECONDS)
         self._due = now + self._pause * (0.5 + chance / 2)
 
     def is_quick(self, now: float) -> bool:
-        """Whether the name's addresses may be known any moment."""
+        """Return whether the DNS lookup started so recently that it may complete at any moment."""
         return not self._endpoints and now - self._begun < _QUICK_SECONDS
 
     def trouble(self, now: float) -> str:
-        """Return why there is nothing to connect to; empty while there may soon be."""
+        """Return why there is no endpoint, or an empty string if there is one or the lookup may still succeed."""
         if self._endpoints:
             return ""
         no_answer = "the lookup of its name is not answered" if now - self._begun >= _PATIENCE_SECONDS else ""

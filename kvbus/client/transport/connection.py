@@ -1,4 +1,4 @@
-"""One DEALER to one node, and the monitor that tells when its connection comes and goes."""
+"""A DEALER socket for one node, and the monitor socket that reports its connection events."""
 
 from __future__ import annotations
 
@@ -36,17 +36,21 @@ Context = zmq.Context[zmq.Socket[bytes]]
 
 
 class Connection:
-    """A socket that is connected to one ``endpoint`` of the node at ``address``, once: after that it is of no use.
+    """A single-use connection to one ``endpoint`` of the node at ``address``.
 
-    ZeroMQ would connect it again without a word, and somebody else may answer there by then. (Told never to do so, it
-    does not say either that an attempt has failed: so it is told to do so much later.)
+    ZeroMQ would reconnect silently, possibly to a different process. Disabling reconnection also suppresses the event
+    for a failed attempt, so the reconnect interval is set very high instead.
 
-    ``socket`` and ``monitor`` become readable when there is something to take.
+    ``socket`` becomes readable when replies arrive, and ``monitor`` when connection events occur.
 
-    IMMEDIATE: nothing queues for a node that is not there. LINGER 0: a close never hangs. Heartbeats find a node that
-    hangs or vanished without a word. No high-water mark for replies, of which there are no more than requests: ZeroMQ's
-    heartbeats fail an assertion where one was reached. The other settings bound how long a half-open connection can
-    pretend.
+    The socket options have these purposes:
+
+    - ``IMMEDIATE`` prevents messages from queueing for a node that is not connected.
+    - ``LINGER`` 0 ensures that closing never blocks.
+    - Heartbeats detect a node that hangs or has disappeared.
+    - Replies have no high-water mark, because ZeroMQ's heartbeats fail an assertion when one is reached. The number of
+      requests already bounds the number of replies.
+    - The other options limit how long a half-open connection goes undetected.
     """
 
     def __init__(self, context: Context, address: str, endpoint: str, credentials: Credentials) -> None:
@@ -70,7 +74,7 @@ class Connection:
         self.endpoint = endpoint
         self.socket = socket
         self.failure: Failure | None = None
-        """Why its handshake came to nothing, if the node ended that."""
+        """The reason why the ZeroMQ handshake failed, if the node aborted it."""
         try:
             credentials.show(socket)
             self.monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILURES)
@@ -80,7 +84,7 @@ class Connection:
             raise
 
     def send(self, body: bytes) -> bool:
-        """Hand one request to ZeroMQ; False when the connection is gone or its queue is full."""
+        """Pass one request to ZeroMQ. Return False if the connection is lost or its queue is full."""
         try:
             self.socket.send(body, zmq.NOBLOCK)
         except zmq.Again:
@@ -88,15 +92,15 @@ class Connection:
         return True
 
     def readable(self) -> bool:
-        """Tell whether a reply waits; also takes in what edge-triggered descriptors no longer show."""
+        """Return whether a reply is waiting, even if the edge-triggered descriptor no longer signals it."""
         return bool(cast("int", self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
     def receive(self) -> Iterator[bytes]:
-        """Yield the replies that wait."""
+        """Yield the replies that have arrived."""
         receive = self.socket.recv
         try:
             for number in count():
-                # One reply is the usual case, and an exception costs three times a look.
+                # Usually only one reply is waiting, and an exception costs three times as much as this check.
                 if number == 1 and not self.readable():
                     return
                 body = receive(zmq.NOBLOCK)
@@ -108,7 +112,7 @@ class Connection:
             return
 
     def changes(self) -> Iterator[LinkState]:
-        """Yield what became of the connection since the last call, in order."""
+        """Yield the connection's state changes since the last call, in order."""
         try:
             while True:
                 event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])

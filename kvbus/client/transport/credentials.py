@@ -1,7 +1,8 @@
-"""The client's key, and why nodes do not let it in.
+"""The client's credentials, and the diagnosis of authentication failures.
 
-libzmq tells a client of an unknown key, and nothing more: a node that wants a key, or has another one than the client
-expects, just hangs up, as one does that ends. What the node speaks stands in the greeting that it begins with.
+libzmq reports only one cause to a client, which is an unknown client key. A node that requires credentials, or whose
+key differs from the expected one, simply closes the connection, as does a node that is stopping. To distinguish these
+cases, the client reads the security mechanism from the node's ZMTP greeting.
 
 Source: the ZMTP 3.1 specification (rfc.zeromq.org/spec/37), "Greeting".
 """
@@ -21,11 +22,11 @@ import zmq
 from kvbus.security.key_files import client_key
 
 _PATIENCE_SECONDS = 2.0
-# Signature and major version: upon them the other end sends all of its own greeting.
+# The signature and the major version. On receiving them, the peer sends its complete greeting.
 _GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03"
 _MECHANISM_AT, _MECHANISM_ENDS = 12, 32
 _PLAIN, _ENCRYPTED = "NULL", "CURVE"
-# A node that ends may hang up as well, but not again and again.
+# A node that is stopping may also close the connection, but not repeatedly.
 _HANG_UPS = 3
 
 _UNKNOWN_KEY = "this client's key is not known there; have it added to the nodes' clients.toml"
@@ -39,24 +40,25 @@ _OTHER_CLUSTER = (
 
 
 class Failure(Enum):
-    """How a handshake ended: the node does not know the key, or it hung up."""
+    """The cause of a failed ZeroMQ handshake: the node does not know the client's key, or it disconnected."""
 
     UNKNOWN_KEY = auto()
     HUNG_UP = auto()
 
 
 class Credentials:
-    """What a client shows to nodes: the key in the file at ``path``, or where that is None in that of KVBUS_KEY.
+    """The credentials that a client presents to nodes.
 
-    An empty path is no key. The file is read for each connection, so a new one counts from the next.
+    They are read from the file at ``path``, or from the file that ``KVBUS_KEY`` names if ``path`` is None. An empty
+    path means no credentials. The file is read for each connection, so changes apply from the next connection.
 
     Raises:
-        ConfigError: the file cannot be used.
+        ConfigError: The file cannot be used.
     """
 
     def __init__(self, path: str | Path | None) -> None:
         chosen = os.environ.get("KVBUS_KEY") if path is None else path
-        # Absolute, as a program may change its directory before it connects again.
+        # Store an absolute path, because the program may change its working directory before it reconnects.
         self._path = Path(chosen).absolute() if chosen else None
         self._servers = len(client_key(self._path).servers) if self._path is not None else 0
         self._attempts = count()
@@ -65,7 +67,7 @@ class Credentials:
         self._asked: dict[str, Thread] = {}
 
     def show(self, connecting: zmq.Socket[bytes]) -> None:
-        """Give a socket the key that it connects with; while the cluster's is replaced, a node may have either."""
+        """Set a socket's CURVE keys. During a rotation of the cluster key, attempts alternate between its keys."""
         if self._path is None:
             return
         key = client_key(self._path)
@@ -75,7 +77,7 @@ class Credentials:
         connecting.setsockopt(zmq.CURVE_SERVERKEY, key.servers[next(self._attempts) % self._servers])
 
     def refusal(self, endpoint: str, failure: Failure | None) -> str:
-        """Return why the node at ``endpoint`` does not let this client in, as far as that is known; else nothing."""
+        """Return why authentication failed at ``endpoint``, or an empty string if no reason is known."""
         if failure is Failure.UNKNOWN_KEY:
             return _UNKNOWN_KEY
         if failure is None:
@@ -98,7 +100,7 @@ class Credentials:
 
 
 def _mechanism(endpoint: str) -> str:
-    """Return the security mechanism of who listens at ``tcp://host:port``; empty if that is not ZeroMQ."""
+    """Return the security mechanism of the server at ``tcp://host:port``, or an empty string if it is not ZeroMQ."""
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     greeting = b""
     try:

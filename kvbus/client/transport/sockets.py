@@ -1,4 +1,4 @@
-"""The sockets that a machine wants: opened, closed, written and read on its behalf."""
+"""The socket pool, which opens, closes, reads and writes connections on behalf of the state machine."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from kvbus.system.dns import HostNames
 _QUICK_SECONDS = 0.001
 _RECONNECT_SECONDS = 0.05
 
-# ZeroMQ opens five files for a context and four for a connection.
+# ZeroMQ opens five file descriptors for a context and four for a connection.
 _FILES = 9
 
 OnConnection = Callable[[Connection], None]
 
 
 def _shortage(files: int) -> str:
-    """Return why this process cannot open so many more files; empty if it can.
+    """Return why this process cannot open ``files`` more descriptors, or an empty string if it can.
 
-    ZeroMQ does not say so of a connection, and ends the process where it lacks one for a context.
+    ZeroMQ does not report this error for a connection, and it aborts the process if a context cannot get a descriptor.
     """
     opened: list[int] = []
     try:
@@ -47,7 +47,7 @@ def _shortage(files: int) -> str:
 
 
 def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
-    # What a fork has copied belongs to the process that made it.
+    # A forked child must not close its parent's sockets.
     if os.getpid() == process:
         for connection in connections.values():
             connection.close()
@@ -55,7 +55,7 @@ def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connection
 
 
 def _close_remains(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
-    """Close what an exception has left in any state; ZeroMQ may wait for ever for a socket that is half made."""
+    """Close sockets that an exception left in an unknown state. ZeroMQ may block forever on a half-built socket."""
     for connection in connections.values():
         if not connection.socket.closed:
             connection.close()
@@ -63,7 +63,7 @@ def _close_remains(context: zmq.Context[zmq.Socket[bytes]], connections: dict[st
 
 
 class Wiring:
-    """One connection a node. ``on_open`` and ``on_close`` let the shell watch a connection's descriptors."""
+    """One connection per node. ``on_open`` and ``on_close`` let the client poll each connection's descriptors."""
 
     def __init__(
         self, machine: ClientMachine, on_open: OnConnection, on_close: OnConnection, credentials: Credentials
@@ -76,12 +76,12 @@ class Wiring:
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._end: finalize[..., Any] | None = None
         self._names = HostNames(may_wait=True)
-        # Nodes that are not reached yet, or not any more.
+        # The connection attempts for nodes that are not currently reachable.
         self._attempts: dict[str, Attempts] = {}
         self._look_at = 0.0
 
     def follow(self) -> None:
-        """Open and close connections until they are those that the machine wants."""
+        """Open and close connections to match the addresses in the state machine."""
         links = self.machine.links
         if links.changed:
             links.changed = False
@@ -108,14 +108,14 @@ class Wiring:
             self._look_at = monotonic() + self.patience()
 
     def patience(self) -> float:
-        """Return how many seconds the shell may wait for news: nothing tells it that a name's address was found."""
+        """Return the poll timeout in seconds. It is short during a DNS lookup, whose completion signals no event."""
         if not self._attempts:
             return SWEEP_SECONDS
         now = monotonic()
         return _QUICK_SECONDS if any(attempts.is_quick(now) for attempts in self._attempts.values()) else SWEEP_SECONDS
 
     def transmit(self) -> list[Connection]:
-        """Send all that can be sent; return the connections that were used, also in vain."""
+        """Send all ready frames, and return every connection on which a send was attempted."""
         now = monotonic()
         used: dict[str, Connection] = {}
         for address, request_id, body in self.machine.flush(now):
@@ -125,13 +125,13 @@ class Wiring:
         return list(used.values())
 
     def take_replies(self, connection: Connection) -> None:
-        """Hand the replies that wait to the machine."""
+        """Pass the replies that have arrived to the state machine."""
         received, address, now = self.machine.received, connection.address, monotonic()
         for body in connection.receive():
             received(address, body, now)
 
     def take_changes(self, connection: Connection) -> None:
-        """Tell the machine what became of the connection; the replies that came before go first."""
+        """Report connection events to the state machine, after the replies that preceded them."""
         address = connection.address
         for state in connection.changes():
             self.take_replies(connection)
@@ -141,7 +141,7 @@ class Wiring:
             self.machine.link_changed(address, state, monotonic())
 
     def close(self) -> None:
-        """Settle what is open and close every socket."""
+        """Fail all pending operations and close every socket."""
         self.machine.close()
         for connection in self.connections.values():
             self._drop(connection)
@@ -151,12 +151,12 @@ class Wiring:
             self._end()
 
     def give_up(self) -> None:
-        """Close every socket after an exception in the middle of a change; settle nothing, and wait for nothing."""
+        """Close every socket in the background after an interrupted update, without completing any operation."""
         if self._end is not None and self._end.detach() is not None:
             Thread(target=_close_remains, args=(self._context, self.connections), daemon=True).start()
 
     def _reconnect(self, address: str) -> None:
-        """Give a lost connection up, and make another one when it is time to."""
+        """Discard a connection, and open a new one when the backoff allows it."""
         lost = self.connections.pop(address)
         self._drop(lost)
         refusal = self._credentials.refusal(lost.endpoint, lost.failure)
@@ -173,7 +173,7 @@ class Wiring:
         self._attempt(attempts)
 
     def _attempt(self, attempts: Attempts) -> None:
-        """Connect to the next address of a node, if it is time to; also where a stranger answers at one of several."""
+        """Connect to a node's next IP address when due. For a host name, also move on from a rejected connection."""
         address, now = attempts.address, monotonic()
         is_connected = address in self.connections
         if is_connected and not (attempts.is_named and self.machine.links.is_refused(address)):
@@ -199,8 +199,8 @@ class Wiring:
     def _open_context(self) -> zmq.Context[zmq.Socket[bytes]]:
         if self._context is None:
             self._context = zmq.Context()
-            # A context waits for its open sockets, so what nobody closed goes with this. Not at the end of the process,
-            # where a thread may be using them still.
+            # Terminating a context blocks on its open sockets, so this finalizer closes them first. It does not run at
+            # process exit, when a thread may still be using them.
             end = finalize(self, _close_all, os.getpid(), self._context, self.connections)
             end.atexit = False
             self._end = end
