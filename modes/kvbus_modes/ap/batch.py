@@ -27,8 +27,8 @@ LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
 """How long a batch waits for late responses after the reply, to track each link's outstanding requests and latency."""
 _STEP_SHARE = 0.05
 """The precision of a deadline, as a fraction of the timeout. It is never coarser than ``SWEEP_SECONDS``."""
-DAMAGED_THERE = "another node's copy is damaged, or not filled yet"
-FILLING = "this node's data directory is new or restored and not filled yet"
+DAMAGED_THERE = "another node's replica is corrupt or is still being rebuilt"
+FILLING = "this node's data directory is new or restored and is still being rebuilt"
 MOVING = "a replica is still being moved or rebuilt"
 _NO_COLUMNS = RequestColumns("", "", DEFAULT_OPTIONS)
 
@@ -80,12 +80,12 @@ class Batch:
         intact = (self.answered | self.awaited).bit_count()
         if self.damage in (FILLING, MOVING):
             return NoQuorum(
-                f"{self.damage}, and too few others answer; ask again soon, or ask another node",
+                f"{self.damage}, and too few other replicas respond; retry shortly or use another node",
                 details={"required": self.requirement.needed, "alive": intact},
             )
         return Corrupt(
-            f"{self.damage}; intact copies: at most {intact} of the {self.requirement.needed} asked for. "
-            "Ask with fewer, write the key anew, or restore the node's data"
+            f"{self.damage}; intact replicas: at most {intact} of the {self.requirement.needed} required. "
+            "Use a smaller quorum, overwrite the key, or restore the node's data"
         )
 
     def verdict(self, responsive: int) -> Verdict:

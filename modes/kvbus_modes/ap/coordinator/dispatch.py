@@ -178,7 +178,7 @@ class Coordination:
                 self.writes.start(located, keyspace, required, now, wall_ms, out)
             else:
                 stale = StaleEpoch(
-                    "forwarded to a node that holds no copy of the key", details={"epoch": self._ownership.epoch}
+                    "forwarded to a node that is not a replica of the key", details={"epoch": self._ownership.epoch}
                 )
                 self._forward(located, stale, now, out)
 
@@ -200,8 +200,8 @@ class Coordination:
         others = located.replicas.without(self._me)
         missing = self._topology.names(others.mask & ~self._links.responsive(now))
         error = Corrupt(
-            f"this node's copy is damaged, and what it had cannot be read from all other replicas "
-            f"(missing: {', '.join(missing) or 'none'}); ask another node, or bring those back"
+            f"this node's record of the key is corrupt, and its repair could not read all other replicas "
+            f"(missing: {', '.join(missing) or 'none'}); use another node, or bring the missing nodes back online"
         )
         if others.mask & self._links.reachable():
             self._forward(Located(others, located.columns, located.engine_keys), error, now, out)

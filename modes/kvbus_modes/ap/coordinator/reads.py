@@ -194,7 +194,7 @@ class Reads:
             batch.take_loss(node)
         self._judge(batch, now, wall_ms, out)
         if not is_sound:
-            raise PeerProtocolError("a READ_ANSWER holds sound records, one at least and no more than were asked for")
+            raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
 
     def note_path(self, node: NodeIndex, batch_id: BatchId, path: Mapping[str, object]) -> None:
         """Record the read path of ``node`` for a batch that requested ``explain``."""
@@ -398,7 +398,7 @@ class Reads:
         while is_full and begin < total and columns.calls[begin] is columns.calls[count - 1]:
             begin += 1
         if begin > count:
-            message = f"a replica's answer is full at {READ_ANSWER_BYTES} bytes; ask for this key again by itself"
+            message = f"a replica's response is limited to {READ_ANSWER_BYTES} bytes; read this key by itself"
             self._answers.fail(columns.select(range(count, begin)), TooLarge(message), now - batch.started, out)
         if begin < total:
             self._ask_again(batch, range(begin, total))

@@ -189,7 +189,7 @@ class Scans:
         self._judge(batch, now, wall_ms, out)
         if not fits:
             raise PeerProtocolError(
-                "a SCAN_ANSWER holds ascending keys of the asked range with sound records, and some where it goes on"
+                "a SCAN_ANSWER must hold valid records in key order within the range, and at least one if truncated"
             )
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
@@ -219,7 +219,7 @@ class Scans:
         except struct_error as error:
             raise BadRequest("cursor must be the bytes of an earlier reply") from error
         if partition >= self._topology.partitions:
-            raise BadRequest("cursor is not one of this cluster's")
+            raise BadRequest("cursor was not issued by this cluster; restart the scan without a cursor")
         return keyspace.engine_head(partition) + request.cursor[2:]
 
     def _run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:

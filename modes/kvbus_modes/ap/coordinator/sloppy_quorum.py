@@ -75,6 +75,6 @@ def unknown_deletes(located: Located, current: Sequence[bytes | None]) -> list[i
 def no_copy() -> NoQuorum:
     """Return the error for a key whose owners are unreachable and of which no fallback node has a record."""
     return NoQuorum(
-        "no owner of the key can be reached, and no other node here holds a copy; ask again when they are back",
+        "no owner of the key can be reached, and no fallback node has the key; retry when an owner is reachable",
         details={"required": 1, "alive": 0},
     )

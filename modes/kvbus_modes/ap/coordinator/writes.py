@@ -47,12 +47,12 @@ _FRAME_BYTES = 8 << 20
 
 
 _NOTHING_TO_DELETE = (
-    "too few intact copies of the key are left to know what the delete removes; "
-    "write the key anew, or restore a node's data"
+    "too few intact replicas of the key remain to determine which versions to delete; "
+    "overwrite the key, or restore a node's data"
 )
 
 _MAY_APPLY = "the write may still be applied"
-_REFUSED = ", as a node's copy of the key is damaged and being repaired, or its disk is full"
+_REFUSED = ", because a node's record of the key is corrupt and being repaired, or its disk is full"
 
 
 class Writes:

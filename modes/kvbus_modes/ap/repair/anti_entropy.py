@@ -184,7 +184,7 @@ class AntiEntropy:
             return
         keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
         if keyspace is None:
-            raise PeerProtocolError("an exchange about a keyspace that is not there")
+            raise PeerProtocolError("an anti-entropy request names an unknown keyspace")
         if head.kind != frames.WANTED and (head.epoch != self._topology.epoch or peer not in self._shared):
             # The two nodes do not agree on who owns what, or the peer was removed while its request was in flight.
             out.send_peer(peer, self._background.refusal(head.batch))
@@ -199,16 +199,16 @@ class AntiEntropy:
         if kind == frames.BUCKETS:
             partition, count, sums = frames.read_partition(frame)
             if partition >= self._topology.partitions:
-                raise PeerProtocolError(f"BUCKETS of partition {partition}, which there is not")
+                raise PeerProtocolError(f"a BUCKETS request names partition {partition}, which does not exist")
             return self._compare_buckets(keyspace, partition, count, sums)
         if kind == frames.CHANGED:
             named = frames.read_numbers(frame[HEAD_BYTES:])
             if len(named) != 1 or named[0] >= self._topology.partitions:
-                raise PeerProtocolError("a CHANGED names one of the partitions")
+                raise PeerProtocolError("a CHANGED request must name exactly one existing partition")
             return self._give_changed(keyspace.engine_head(named[0]))
         roots = frames.read_numbers(frame[HEAD_BYTES:])
         if len(roots) != len(self._shared[peer]):
-            raise PeerProtocolError(f"{len(roots)} roots of {len(self._shared[peer])} partitions that both own")
+            raise PeerProtocolError(f"received {len(roots)} roots for {len(self._shared[peer])} shared partitions")
         return self._compare_roots(keyspace, self._shared[peer], roots)
 
     # ── initiator ──

@@ -56,7 +56,7 @@ def read_numbers(data: bytes) -> array[int]:
         PeerProtocolError: The length is not a multiple of 8.
     """
     if len(data) % 8:
-        raise PeerProtocolError(f"{len(data)} bytes are no list of 64-bit integers")
+        raise PeerProtocolError(f"{len(data)} bytes are not a list of 64-bit integers")
     return _little(array("Q", data))
 
 
@@ -68,7 +68,7 @@ def partition_payload(partition: int, keys: int, sums: array[int]) -> bytes:
 def read_partition(frame: bytes) -> tuple[int, int, array[int]]:
     """Decode a BUCKETS request into the partition, the key count and the bucket hashes."""
     if len(frame) != HEAD_BYTES + _PARTITION_BYTES + 8 * BUCKET_COUNT:
-        raise PeerProtocolError(f"a BUCKETS of {len(frame)} bytes")
+        raise PeerProtocolError(f"a BUCKETS request has an invalid length of {len(frame)} bytes")
     partition, keys = unpack_from("<II", frame, HEAD_BYTES)
     return partition, keys, read_numbers(frame[HEAD_BYTES + _PARTITION_BYTES :])
 
@@ -85,9 +85,9 @@ def read_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
         keys, end = unpack_full_column(payload, end)
         found = dict(zip(keys, read_numbers(prints), strict=True))
     except ValueError as error:
-        raise PeerProtocolError(f"an answer to a BUCKETS: {error}") from error
+        raise PeerProtocolError(f"malformed response to BUCKETS: {error}") from error
     if end != len(payload):
-        raise PeerProtocolError("bytes after an answer to a BUCKETS")
+        raise PeerProtocolError("trailing bytes after a response to BUCKETS")
     return list(read_numbers(buckets)), found
 
 
@@ -98,7 +98,7 @@ def read_wanted(frame: bytes) -> list[bytes]:
     except ColumnError as error:
         raise PeerProtocolError(str(error)) from error
     if end != len(frame) or (keys and min(map(len, keys)) <= ENGINE_HEAD_BYTES):
-        raise PeerProtocolError("a WANTED is one column of engine keys")
+        raise PeerProtocolError("a WANTED request must hold one column of engine keys")
     return keys
 
 
@@ -113,7 +113,7 @@ def read_prints(frame: bytes) -> dict[bytes, int]:
         keys, end = unpack_full_column(frame, HEAD_BYTES)
         found = dict(zip(keys, read_numbers(frame[end:]), strict=True))
     except ValueError as error:
-        raise PeerProtocolError(f"a COLLECT or a PURGE: {error}") from error
+        raise PeerProtocolError(f"malformed COLLECT or PURGE: {error}") from error
     if keys and min(map(len, keys)) <= ENGINE_HEAD_BYTES:
         raise PeerProtocolError("an engine key without a user key")
     return found

@@ -57,7 +57,7 @@ _SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 class _Task:
     """A running task.
 
-    ``heard_at`` is the time of the last request to ``asked`` or of the last keep-alive from it. ``keepalive_sent_at``
+    ``heard_at`` is the time of the last request to ``asked`` or of the last keep-alive from it. ``told_at``
     is the time of this node's last keep-alive.
     """
 

@@ -186,7 +186,7 @@ class Repairs:
         repair.awaited &= ~(1 << node)
         if not 0 < len(records) <= len(repair.asked()) or not all_sound(filter(None, records)):
             self._end(repair, False, now, out)
-            raise PeerProtocolError("a READ_ANSWER holds sound records, and no more than were asked for")
+            raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
         repair.found[node] = records
         if not repair.awaited:
             self._store(repair, now, out)

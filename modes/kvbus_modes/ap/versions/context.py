@@ -186,7 +186,7 @@ def _folded(upto: int, counters: Iterable[int]) -> _Events:
 def _decode(data: bytes) -> Context:
     size = len(data) - _HEAD_BYTES
     if size < ENTRY_BYTES or size % ENTRY_BYTES or size > MAX_ENTRIES * ENTRY_BYTES:
-        raise ValueError(f"a context of {len(data)} bytes has no whole number of entries from 1 to {MAX_ENTRIES}")
+        raise ValueError(f"a context of {len(data)} bytes does not consist of 1 to {MAX_ENTRIES} whole entries")
     version, vector_count = _HEAD.unpack_from(data)
     if version != VERSION:
         raise ValueError(f"context version {version} is unknown")

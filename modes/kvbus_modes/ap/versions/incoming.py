@@ -27,7 +27,7 @@ def check(record: bytes) -> None:
     if takes_place(record, None):
         return
     if int.from_bytes(record[1:HEAD_BYTES], "little") > _MAX_SIBLINGS:
-        raise ValueError(f"a record from another node may have {_MAX_SIBLINGS} siblings")
+        raise ValueError(f"a record from another node may have at most {_MAX_SIBLINGS} siblings")
     decode_record(record)
 
 

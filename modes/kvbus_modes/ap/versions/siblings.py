@@ -180,7 +180,7 @@ def coordinate(
         EpochsExhausted: The lease needs a new block of epochs.
     """
     if value is None and expiry_ms is not None:
-        raise BadRequest("a delete takes no time to live; send it without ttl_ms")
+        raise BadRequest("a delete cannot have a TTL; send it without ttl_ms")
     if current is None:
         if not context:
             entry = ENTRY.pack(lease.server, lease.mint(), 1)
@@ -316,13 +316,13 @@ def _coordinate_any(
         try:
             record = merge(record, current)
         except ValueError as cause:
-            raise TooManySiblings(f"{cause}; read, resolve, write with the context") from cause
+            raise TooManySiblings(f"{cause}; read the key and write back with its context") from cause
         count = live_count(record, wall_ms)
         is_long = len(record) > _SIBLINGS_BYTES
         if (count > cap or is_long) and count > live_count(current, wall_ms):
             reason = f"{len(record):,} bytes, too many for a reply" if is_long else f"over the cap of {cap}"
             raise TooManySiblings(
-                f"the put would leave {count} siblings, {reason}; read, resolve, write with the context",
+                f"the put would leave {count} siblings, {reason}; read the key and write back with its context",
                 details={"siblings": count, "cap": cap},
             )
     return record, seen.with_dot(dot).to_bytes()
@@ -332,7 +332,7 @@ def _request_context(context: bytes, lease: EpochLease) -> Context:
     try:
         seen = Context.from_bytes(context)
     except ValueError as cause:
-        raise BadRequest(f"malformed context ({cause}); send ctx exactly as an earlier reply gave it") from cause
+        raise BadRequest(f"malformed context ({cause}); send ctx exactly as an earlier reply returned it") from cause
     for (server, epoch), _ in seen.latest():
         if server == lease.server and epoch >= lease.next_epoch:
             raise BadRequest(
