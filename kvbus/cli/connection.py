@@ -121,8 +121,8 @@ def addresses(folder: Path | None, connect: str | None) -> list[str]:
     if folder is not None:
         return [node.client for node in ClusterFolder(folder).nodes()]
     raise typer.BadParameter(
-        "say where the cluster is: --dir D for one on this machine, or --connect tcp://host:port[,…] "
-        "(KVBUS_DIR and KVBUS_CONNECT do the same)"
+        "no cluster specified: use --dir DIR for a local cluster, or --connect tcp://host:port[,…] "
+        "(or set KVBUS_DIR or KVBUS_CONNECT)"
     )
 
 
@@ -140,7 +140,7 @@ def _checked(given: str) -> str:
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 1 << 16
     if not address.startswith("tcp://") or not host or not is_port:
-        raise typer.BadParameter(f"{given!r} is no node address; write tcp://host:port, several separated by commas")
+        raise typer.BadParameter(f"{given!r} is not a valid node address; use tcp://host:port, separated by commas")
     return address
 
 

@@ -25,7 +25,7 @@ class _ClosedInput(RawIOBase):
         return True
 
     def readinto(self, buffer: WriteableBuffer, /) -> int:
-        raise ConfigError("standard input is closed; give the command some, or name a value or file")
+        raise ConfigError("standard input is closed; pipe data to the command, or pass a value or file as an argument")
 
 
 def open_closed_streams() -> None:

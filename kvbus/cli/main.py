@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -24,55 +25,100 @@ from kvbus.cli.storage import inspection, maintenance, verification
 from kvbus.cli.suggestions import SuggestingGroup
 from kvbus.cli.transfer import dump, load
 
+_HELP = """A distributed key-value store with AP and CP (Raft) keyspaces.
+
+Take a tour with "kvbus demo", or start a local cluster and use it:
+
+  kvbus cluster up --dir /tmp/kv
+  kvbus put greeting hello --dir /tmp/kv
+  kvbus get greeting --dir /tmp/kv
+"""
 app = typer.Typer(
     cls=SuggestingGroup,
-    help="A distributed key-value store that stays available and says what a reply is worth.",
+    help=_HELP,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-_DATA = "Data"
-_NODES = "Nodes"
-_STORAGE = "Storage"
-_FAULTS = "Faults on purpose, and proofs"
-app.command(rich_help_panel=_DATA)(keys.put)
-app.command(rich_help_panel=_DATA)(keys.get)
-app.command(rich_help_panel=_DATA)(keys.delete)
-app.command(rich_help_panel=_DATA)(keys.cas)
-app.command(rich_help_panel=_DATA)(keys.incr)
-app.command(rich_help_panel=_DATA)(keys.touch)
-app.command(rich_help_panel=_DATA)(scan.scan)
-app.command(rich_help_panel=_DATA)(watch.watch)
-app.command(rich_help_panel=_DATA)(load.load)
-app.command(rich_help_panel=_DATA)(dump.dump)
-app.command(rich_help_panel=_NODES)(status.status)
-app.command(rich_help_panel=_NODES)(check.check)
-app.command(rich_help_panel=_NODES)(top)
-app.command(rich_help_panel=_NODES)(ring.ring)
-app.add_typer(keyspace.app, name="keyspace", rich_help_panel=_NODES)
-app.command(rich_help_panel=_NODES)(members.leave)
-app.command(rich_help_panel=_NODES)(members.weight)
-app.command(rich_help_panel=_NODES)(autoscale.autoscale)
-app.command(rich_help_panel=_NODES)(init)
-app.command(rich_help_panel=_NODES)(node.node)
-app.command(rich_help_panel=_NODES)(keygen.keygen)
-app.command("check-config", rich_help_panel=_NODES)(node.check_config)
-app.command(rich_help_panel=_NODES)(demo)
+
+
+def _add_panel(title: str, commands: Mapping[str, tuple[Callable[..., None] | typer.Typer, str]]) -> None:
+    """Register commands and groups under one help panel. Each summary must fit on one line at 80 columns."""
+    for name, (command, summary) in commands.items():
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name, short_help=summary, rich_help_panel=title)
+        else:
+            app.command(name, short_help=summary, rich_help_panel=title)(command)
+
+
 local.app.command()(members.add)
-app.add_typer(local.app, name="cluster", rich_help_panel=_NODES)
-app.command(rich_help_panel=_STORAGE)(maintenance.flush)
-app.command(rich_help_panel=_STORAGE)(maintenance.compact)
-app.command(rich_help_panel=_STORAGE)(maintenance.repair)
-app.command(rich_help_panel=_STORAGE)(inspection.inspect)
-app.command(rich_help_panel=_STORAGE)(verification.verify)
-app.command(rich_help_panel=_FAULTS)(partition.partition)
-app.add_typer(link_faults.app, name="fault", rich_help_panel=_FAULTS)
-app.command(rich_help_panel=_FAULTS)(partition.heal)
-app.command(rich_help_panel=_FAULTS)(pause.pause)
-app.command(rich_help_panel=_FAULTS)(pause.resume)
-app.add_typer(lab.app, name="lab", rich_help_panel=_FAULTS)
-app.command(rich_help_panel=_FAULTS)(torture.torture)
-app.command("check-history", rich_help_panel=_FAULTS)(check_history.check_history)
+_add_panel(
+    "Get started",
+    {
+        "demo": (demo, "Take a guided tour on a temporary cluster."),
+        "cluster": (local.app, "Start (cluster up) and manage a local cluster."),
+    },
+)
+_add_panel(
+    "Read and write data",
+    {
+        "put": (keys.put, "Set the value of a key."),
+        "get": (keys.get, "Get the value of a key."),
+        "delete": (keys.delete, "Delete a key, or all keys with a prefix."),
+        "cas": (keys.cas, "Compare and swap a value (CP keyspaces)."),
+        "incr": (keys.incr, "Increment a counter (CP keyspaces)."),
+        "touch": (keys.touch, "Set a key's TTL."),
+        "scan": (scan.scan, "List keys, optionally by prefix."),
+        "watch": (watch.watch, "Print changes to keys as they happen."),
+        "load": (load.load, "Import JSON, CSV, or an etcd or Consul export."),
+        "dump": (dump.dump, "Export keys and values as JSON lines or CSV."),
+    },
+)
+_add_panel(
+    "Monitor a cluster",
+    {
+        "status": (status.status, "Show the state of the nodes and keyspaces."),
+        "check": (check.check, "Run a health check; exit with status 1 on problems."),
+        "top": (top, "Show live throughput, latency and repairs."),
+        "ring": (ring.ring, "Show which nodes own each partition."),
+    },
+)
+_add_panel(
+    "Deploy and manage a cluster",
+    {
+        "init": (init, "Generate the files for a multi-machine cluster."),
+        "node": (node.node, "Run one node in the foreground."),
+        "check-config": (node.check_config, "Validate a node's configuration file."),
+        "keygen": (keygen.keygen, "Create or rotate credentials."),
+        "leave": (members.leave, "Decommission or force-remove a node."),
+        "weight": (members.weight, "Change a node's share of the data."),
+        "autoscale": (autoscale.autoscale, "Add and remove nodes as the load changes."),
+        "keyspace": (keyspace.app, "Add a keyspace or change its settings."),
+    },
+)
+_add_panel(
+    "Maintain storage",
+    {
+        "flush": (maintenance.flush, "Flush memtables to disk."),
+        "compact": (maintenance.compact, "Compact all tables into one level."),
+        "repair": (maintenance.repair, "Run anti-entropy repair now."),
+        "inspect": (inspection.inspect, "Show the contents of storage files."),
+        "verify": (verification.verify, "Check a stopped node's data for corruption."),
+    },
+)
+_add_panel(
+    "Inject faults and test",
+    {
+        "partition": (partition.partition, "Create a network partition between nodes."),
+        "heal": (partition.heal, "Remove all network partitions and injected faults."),
+        "pause": (pause.pause, "Suspend a local node (SIGSTOP)."),
+        "resume": (pause.resume, "Resume a paused node (SIGCONT)."),
+        "torture": (torture.torture, "Simulate clusters under random faults."),
+        "check-history": (check_history.check_history, "Check a recorded history for consistency violations."),
+        "fault": (link_faults.app, "Drop, delay, duplicate or hold messages between nodes."),
+        "lab": (lab.app, "Test nodes in Linux network namespaces (needs root)."),
+    },
+)
 show_plainly(app)
 
 
@@ -89,7 +135,7 @@ def common_options(
     ] = False,
     key: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Your key, for a cluster that has keys (or the variable KVBUS_KEY)."),
+        typer.Option(metavar="FILE", help="Credentials file for a secured cluster (or set KVBUS_KEY)."),
     ] = None,
 ) -> None:
     """Apply the options that are common to all commands."""

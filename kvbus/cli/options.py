@@ -10,8 +10,8 @@ import typer
 from kvbus.cli.output import Output
 from kvbus.core.quorum import LEVELS
 
-_WHERE = "Where the cluster is"
-_QUORUM = "How many must answer"
+_WHERE = "Connection"
+_QUORUM = "Quorum"
 
 
 def _level(given: str | None) -> str | None:
@@ -26,69 +26,79 @@ def _key(given: str) -> str:
     return given
 
 
-OutputOption = Annotated[Output, typer.Option("--output", "-o", help="A table to read, or JSON for programs.")]
+OutputOption = Annotated[Output, typer.Option("--output", "-o", help="Output format.")]
 ValueOutputOption = Annotated[
     Output | None,
     typer.Option(
         "--output",
         "-o",
-        help="A table to read, or JSON for programs. Without it: a table on a terminal, elsewhere the value alone.",
+        help="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
     ),
 ]
 FolderOption = Annotated[
     Path | None,
-    typer.Option("--dir", help="A local cluster's folder (or the variable KVBUS_DIR).", rich_help_panel=_WHERE),
+    typer.Option("--dir", help="Directory of a local cluster (or set KVBUS_DIR).", rich_help_panel=_WHERE),
 ]
 ConnectOption = Annotated[
     str | None,
     typer.Option(
         "--connect",
         metavar="tcp://HOST:PORT[,…]",
-        help="Client addresses, tried in this order (or the variable KVBUS_CONNECT).",
+        help="Node addresses to try, in order (or set KVBUS_CONNECT).",
         rich_help_panel=_WHERE,
     ),
 ]
-KeyspaceOption = Annotated[str, typer.Option("--ks", help="The keyspace.", metavar="KEYSPACE")]
+KeyspaceOption = Annotated[str, typer.Option("--ks", help="Keyspace to use.", metavar="KEYSPACE")]
 ReadQuorumOption = Annotated[
-    int | None, typer.Option("--r", min=1, max=255, help="Replicas that must answer.", rich_help_panel=_QUORUM)
+    int | None,
+    typer.Option("--r", min=1, max=255, help="Number of replicas that must respond.", rich_help_panel=_QUORUM),
 ]
 WriteQuorumOption = Annotated[
-    int | None, typer.Option("--w", min=1, max=255, help="Replicas that must have stored.", rich_help_panel=_QUORUM)
+    int | None,
+    typer.Option("--w", min=1, max=255, help="Number of replicas that must store the write.", rich_help_panel=_QUORUM),
 ]
 ReadPrimariesOption = Annotated[
-    int | None, typer.Option("--pr", min=1, max=255, help="As --r, primaries only.", rich_help_panel=_QUORUM)
+    int | None,
+    typer.Option("--pr", min=1, max=255, help="Like --r, but fallback nodes do not count.", rich_help_panel=_QUORUM),
 ]
 WritePrimariesOption = Annotated[
-    int | None, typer.Option("--pw", min=1, max=255, help="As --w, primaries only.", rich_help_panel=_QUORUM)
+    int | None,
+    typer.Option("--pw", min=1, max=255, help="Like --w, but fallback nodes do not count.", rich_help_panel=_QUORUM),
 ]
 LevelOption = Annotated[
     str | None,
     typer.Option(
         "--cl",
-        help=f"Instead of numbers: {', '.join(LEVELS)}.",
+        help=f"Consistency level, instead of a number: {', '.join(LEVELS)}.",
         callback=_level,
         rich_help_panel=_QUORUM,
     ),
 ]
 ContextOption = Annotated[
     str | None,
-    typer.Option("--ctx", metavar="HEX", help="The context of an earlier get: replace only what that showed."),
+    typer.Option("--ctx", metavar="HEX", help="Context from an earlier get. Only the versions it covers are replaced."),
 ]
 TtlOption = Annotated[
-    int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Forget the value after this many ms.")
+    int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Expire the value after this many milliseconds.")
 ]
-DeadlineOption = Annotated[int, typer.Option("--deadline-ms", min=1, max=600_000, help="Wait at most this long.")]
-ReceiptOption = Annotated[bool, typer.Option("--receipt", help="Show who answered and what that guarantees.")]
-StaleOption = Annotated[bool, typer.Option("--stale", help="Let any replica answer (in CP keyspaces).")]
-DebugOption = Annotated[bool, typer.Option("--debug", help="Show the single events (dots) behind the clock.")]
+DeadlineOption = Annotated[
+    int, typer.Option("--deadline-ms", min=1, max=600_000, help="Request timeout in milliseconds.")
+]
+ReceiptOption = Annotated[
+    bool, typer.Option("--receipt", help="Show which replicas responded and the resulting guarantee.")
+]
+StaleOption = Annotated[bool, typer.Option("--stale", help="Allow a stale read from any replica (CP keyspaces).")]
+DebugOption = Annotated[
+    bool, typer.Option("--debug", help="Show the context and the individual writes (dots) in its clock.")
+]
 EngineOption = Annotated[
     str,
     typer.Option(
-        "--engine", metavar="ENGINE", help="The engine that wrote the files, as the node's configuration names it."
+        "--engine", metavar="ENGINE", help="Storage engine that wrote the files, as named in the node's configuration."
     ),
 ]
 KeyArgument = Annotated[
-    str, typer.Argument(metavar="KEY", help="Text; stored as UTF-8.", callback=_key, show_default=False)
+    str, typer.Argument(metavar="KEY", help="The key, stored as UTF-8.", callback=_key, show_default=False)
 ]
 
 DEFAULT_DEADLINE_MS = 5000

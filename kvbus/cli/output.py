@@ -78,8 +78,8 @@ def readable(data: bytes) -> str:
 def no_key_begins(prefix: bytes, keyspace: str, ways: str) -> str:
     """Return the message for a prefix that matches no key. ``ways`` suggests what the user may have meant."""
     if b"*" in prefix:
-        ways = "there are no wildcards: give the beginning alone"
-    return f"no key of {keyspace} begins with '{readable(prefix)}'; {ways}"
+        ways = "wildcards are not supported, so give only the prefix"
+    return f"no key in {keyspace} begins with '{readable(prefix)}'; {ways}"
 
 
 def exit_code(error: KvbusError) -> int:
@@ -221,7 +221,7 @@ def table(
         drawn.add_row(*row)
     screen.print(drawn)
     if any(natural[number] > widths[number] for number, heading in enumerate(headings) if heading in cut):
-        complain("what ends in … is cut; -o json shows all of it")
+        complain("cells that end in … are truncated; use -o json to see them in full")
 
 
 def _style(cell: str | Text) -> str | Style:

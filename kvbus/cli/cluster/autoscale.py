@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from kvbus.autoscale.settings import AutoscaleSettings
     from kvbus.autoscale.view import Watch
 
-_WHEN, _WHO = "When", "Who starts and ends nodes"
+_WHEN, _WHO = "Scaling policy", "Provider"
 
 
 def _when(name: str, text: str) -> object:
@@ -36,24 +36,40 @@ def _who(name: str, text: str) -> object:
 
 
 def autoscale(
-    provider: Annotated[str | None, _who("--provider", "local, command or kubernetes.")] = None,
+    provider: Annotated[str | None, _who("--provider", "How nodes are started: local, command or kubernetes.")] = None,
     folder: FolderOption = None,
     connect: ConnectOption = None,
-    least: Annotated[int | None, _when("--min", "Never fewer nodes. \\[default: 3]")] = None,
-    most: Annotated[int | None, _when("--max", "Never more nodes.")] = None,
-    target: Annotated[float | None, _when("--target", "How busy the nodes are to be. \\[default: 0.6]")] = None,
-    disk_target: Annotated[float | None, _when("--disk-target", "And how full, at most. \\[default: 0.7]")] = None,
-    out_after: Annotated[str | None, _when("--out-after", "Add after so long above it. \\[default: 2m]")] = None,
-    in_after: Annotated[str | None, _when("--in-after", "Remove after so long below. \\[default: 15m]")] = None,
-    pause: Annotated[str | None, _when("--pause", "Rest so long after each step. \\[default: 5m]")] = None,
-    every: Annotated[str | None, _when("--every", "Look so often. \\[default: 10s]")] = None,
-    add_command: Annotated[str | None, _who("--add-command", "command: starts the node KVBUS_NODE__NAME.")] = None,
-    remove_command: Annotated[str | None, _who("--remove-command", "command: ends it when it has left.")] = None,
-    statefulset: Annotated[str | None, _who("--statefulset", "kubernetes: its name. \\[default: kvbus]")] = None,
-    namespace: Annotated[str | None, _who("--namespace", "kubernetes: where it is. \\[default: default]")] = None,
-    http: Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve metrics here.")] = None,
-    config: Annotated[Path | None, typer.Option("--config", help="A TOML file with settings named as these.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what would be done.")] = False,
+    least: Annotated[int | None, _when("--min", "Minimum number of nodes. \\[default: 3]")] = None,
+    most: Annotated[int | None, _when("--max", "Maximum number of nodes.")] = None,
+    target: Annotated[float | None, _when("--target", "Target load, from 0 to 1. \\[default: 0.6]")] = None,
+    disk_target: Annotated[
+        float | None, _when("--disk-target", "Maximum disk usage, from 0 to 1. \\[default: 0.7]")
+    ] = None,
+    out_after: Annotated[
+        str | None, _when("--out-after", "Add a node after the load has been high for this long. \\[default: 2m]")
+    ] = None,
+    in_after: Annotated[
+        str | None, _when("--in-after", "Remove a node after the load has been low for this long. \\[default: 15m]")
+    ] = None,
+    pause: Annotated[str | None, _when("--pause", "Cooldown after each change. \\[default: 5m]")] = None,
+    every: Annotated[str | None, _when("--every", "Polling interval. \\[default: 10s]")] = None,
+    add_command: Annotated[
+        str | None, _who("--add-command", "Command that starts the node KVBUS_NODE__NAME (provider: command).")
+    ] = None,
+    remove_command: Annotated[
+        str | None, _who("--remove-command", "Command that stops a decommissioned node (provider: command).")
+    ] = None,
+    statefulset: Annotated[
+        str | None, _who("--statefulset", "Name of the Kubernetes StatefulSet. \\[default: kvbus]")
+    ] = None,
+    namespace: Annotated[str | None, _who("--namespace", "Kubernetes namespace. \\[default: default]")] = None,
+    http: Annotated[
+        str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve metrics at this address.")
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option("--config", help="TOML file with settings named like these options.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print decisions without acting on them.")] = False,
 ) -> None:
     """Add nodes when load is high and remove nodes when it is low.
 
@@ -119,7 +135,7 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
     from kvbus.autoscale.providers.local import LocalProvider, claim
 
     if place is None:
-        raise ConfigError("provider local needs the cluster's folder; give --dir")
+        raise ConfigError("provider local needs the cluster's directory; give --dir")
     ClusterFolder(place).nodes()
     if not settings.dry_run:
         claim(ClusterFolder(place))

@@ -14,17 +14,23 @@ from kvbus.system.shell_quoting import shell_word
 
 _ROLE = "write"
 ClientArgument = Annotated[
-    str | None, typer.Argument(metavar="[CLIENT]", help="The client that gets a key; without it, the cluster does.")
+    str | None,
+    typer.Argument(metavar="[CLIENT]", help="Client to create a key for. Omit it to create the cluster's keys."),
 ]
-KeysOption = Annotated[Path, typer.Option("--keys", metavar="DIR", help="The folder with the cluster's keys.")]
+KeysOption = Annotated[
+    Path, typer.Option("--keys", metavar="DIR", help="Directory that holds the cluster's credentials.")
+]
 RoleOption = Annotated[
-    str | None, typer.Option("--role", help=f"What the client may do: {', '.join(ROLES)}.", show_default=_ROLE)
+    str | None, typer.Option("--role", help=f"The client's role: {', '.join(ROLES)}.", show_default=_ROLE)
 ]
 SpacesOption = Annotated[
-    list[str] | None, typer.Option("--ks", metavar="KEYSPACE", help="It may use only this one; may be repeated.")
+    list[str] | None,
+    typer.Option("--ks", metavar="KEYSPACE", help="Restrict the client to this keyspace. Can be repeated."),
 ]
-ReplaceOption = Annotated[bool, typer.Option("--replace", help="Make a new key; the old one is accepted as well.")]
-DropOption = Annotated[bool, typer.Option("--drop-old", help="Accept only the newest key from here on.")]
+ReplaceOption = Annotated[
+    bool, typer.Option("--replace", help="Rotate the key. The old key stays valid until --drop-old.")
+]
+DropOption = Annotated[bool, typer.Option("--drop-old", help="Revoke all keys except the newest.")]
 
 
 def keygen(
@@ -40,11 +46,15 @@ def keygen(
         if role is not None and role not in ROLES:
             raise typer.BadParameter(f"there is no role {role!r}; choose one of {', '.join(ROLES)}")
         if replace and drop_old:
-            raise typer.BadParameter("--drop-old comes when all use the new key; give one of --replace, --drop-old")
+            raise typer.BadParameter(
+                "--replace and --drop-old cannot be combined; run --drop-old once the new key is in use everywhere"
+            )
         if (role or ks) and client is None:
-            raise typer.BadParameter("--role and --ks are for a client; name it")
+            raise typer.BadParameter("--role and --ks apply only to a client; give the client's name")
         if (role or ks) and (replace or drop_old):
-            raise typer.BadParameter(f"{client} keeps its role and keyspaces; change --role and --ks in clients.toml")
+            raise typer.BadParameter(
+                f"{client} keeps its role and keyspaces during key rotation; edit clients.toml to change them"
+            )
         if client is None:
             _for_the_cluster(folder, replace, drop_old)
         else:
@@ -62,14 +72,14 @@ def _for_the_cluster(folder: Path, replace: bool, drop_old: bool) -> None:
     elif replace:
         new_keys.replace_cluster_key(folder)
         say(f"1. copy {where}/{CLUSTER_FILE} to all nodes, which read it within a second")
-        say(f"2. give the clients their files in {where} again: they name both keys")
-        say("3. start the nodes anew, one after the other")
-        say(f"4. kvbus keygen --drop-old --keys {where}, and copy the files once more")
+        say(f"2. redistribute the client files in {where}, which now list both cluster keys")
+        say("3. restart the nodes one at a time")
+        say(f"4. run kvbus keygen --drop-old --keys {where}, and copy the files again")
     else:
         new_keys.make_cluster(folder)
-        say(f"copy {nodes} in {where} to each node, and name their folder there: [security] keys")
-        say(f"yours is {FIRST_CLIENT}.key: export KVBUS_KEY={where}/{FIRST_CLIENT}.key")
-        say(f"a client of its own for each program: kvbus keygen shop --role write --keys {where}")
+        say(f"copy {nodes} in {where} to each node, and set [security] keys to their directory")
+        say(f"your credentials file is {FIRST_CLIENT}.key: export KVBUS_KEY={where}/{FIRST_CLIENT}.key")
+        say(f"create a separate client for each application: kvbus keygen shop --role write --keys {where}")
 
 
 def _for_a_client(folder: Path, client: str, role: str, keyspaces: list[str], replace: bool, drop_old: bool) -> None:
@@ -82,9 +92,9 @@ def _for_a_client(folder: Path, client: str, role: str, keyspaces: list[str], re
         say(f"{client}: {count or 'no'} old key{'s' if count > 1 else ''} dropped; {nodes}")
     elif replace:
         path = new_keys.replace_client_key(folder, client)
-        say(f"{nodes}; then give {shell_word(path)} to {client}, which may go on with its old key until --drop-old")
+        say(f"{nodes}; then give {shell_word(path)} to {client}, which can keep using its old key until --drop-old")
     else:
         if role == "admin" and keyspaces:
-            raise ConfigError("an admin may use all keyspaces; leave out --ks, or choose another role")
+            raise ConfigError("an admin can access all keyspaces; omit --ks, or choose another role")
         path = new_keys.add_client(folder, client, role, keyspaces)
         say(f"{shell_word(path)} is for {client}, with the role {role}; {nodes}")

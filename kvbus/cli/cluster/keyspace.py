@@ -14,25 +14,27 @@ from kvbus.cli.output import Output, failures_shown, print_json, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import BadRequest
 
-app = typer.Typer(help="Add keyspaces to a running cluster, or change them.", no_args_is_help=True)
+app = typer.Typer(help="Add keyspaces to a running cluster or change their settings.", no_args_is_help=True)
 _DEADLINE_MS = 15_000
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
 _LEVELS = "a number, or a level such as local_quorum."
-ReadOption = Annotated[str | None, typer.Option("--r", help=f"Replicas that a read waits for: {_LEVELS}")]
-WriteOption = Annotated[str | None, typer.Option("--w", help=f"Replicas that a write waits for: {_LEVELS}")]
+ReadOption = Annotated[str | None, typer.Option("--r", help=f"Read quorum: {_LEVELS}")]
+WriteOption = Annotated[str | None, typer.Option("--w", help=f"Write quorum: {_LEVELS}")]
 AvailabilityOption = Annotated[
-    str | None, typer.Option(help="always: a side that misses R or W still answers; quorum: it refuses.")
+    str | None, typer.Option(help="Behaviour when R or W cannot be met: always (reply as degraded) or quorum (reject).")
 ]
 ConflictsOption = Annotated[
-    str | None, typer.Option(help="siblings: the client gets all concurrent values; newest: one of them.")
+    str | None, typer.Option(help="Handling of concurrent writes: siblings (keep all) or newest (last write wins).")
 ]
 
 
 @app.command()
 def add(
     name: NameArgument,
-    mode: Annotated[str, typer.Option(help="ap: always answers; cp: a majority answers. It stays so.")] = "ap",
+    mode: Annotated[
+        str, typer.Option(help="ap (eventually consistent) or cp (Raft, needs a majority). Cannot be changed later.")
+    ] = "ap",
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -79,7 +81,7 @@ def _order(
         keyspaces = link.hello["keyspaces"]
         is_there = isinstance(keyspaces, dict) and name in keyspaces
         if is_new and is_there:
-            raise BadRequest(f"{name} is there already; change it with kvbus keyspace set")
+            raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
         if not is_new and not is_there:
             raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
         fields = {"name": name, **{key: value for key, value in given.items() if value is not None}}
@@ -87,4 +89,8 @@ def _order(
     if output is Output.JSON:
         print_json({"keyspace": name})
     else:
-        say(f"{name} is there; use it with --ks {name}" if is_new else f"{name} is changed; see kvbus status")
+        say(
+            f"added keyspace {name}; use it with --ks {name}"
+            if is_new
+            else f"updated keyspace {name}; see kvbus status"
+        )

@@ -26,7 +26,7 @@ app = typer.Typer(help="Run a cluster of nodes on this machine.", no_args_is_hel
 DEFAULT_NODES = 3
 
 FolderOption = Annotated[
-    Path, typer.Option("--dir", envvar="KVBUS_DIR", help="The cluster's folder.", show_default=False)
+    Path, typer.Option("--dir", envvar="KVBUS_DIR", help="The cluster's directory.", show_default=False)
 ]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
 
@@ -36,7 +36,7 @@ def up(
     folder: FolderOption,
     nodes: Annotated[
         int | None,
-        typer.Option(min=1, max=99, help=f"How many nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
+        typer.Option(min=1, max=99, help=f"Number of nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
     ] = None,
     mode: Annotated[str | None, typer.Option(help="The default keyspace's mode: ap or cp. \\[default: ap]")] = None,
     base_port: Annotated[
@@ -44,21 +44,19 @@ def up(
         typer.Option(
             min=1024,
             max=65_532,
-            help=f"The first node's first port; each has ten. \\[default: {DEFAULT_BASE_PORT}]",
+            help=f"First port of the first node. Each node reserves ten ports. \\[default: {DEFAULT_BASE_PORT}]",
             show_default=False,
         ),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(help="A TOML file with settings for all nodes, added to those that they have.")
+        Path | None, typer.Option(help="TOML file with settings to merge into every node's configuration.")
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Give it keys: all is encrypted, and only clients with a key get in.")
+        bool, typer.Option("--secure", help="Encrypt all traffic and require client credentials.")
     ] = False,
     dcs: Annotated[
         str | None,
-        typer.Option(
-            help="Nodes in several data centres instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"
-        ),
+        typer.Option(help="Nodes per data centre, instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"),
     ] = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -111,7 +109,7 @@ def _as_before_on_failure(
             if path.read_bytes() != content:
                 path.write_bytes(content)
         if isinstance(error, StartError) and before:
-            fix = f"start those that can one by one: kvbus cluster start NAME --dir {shell_word(place.folder)}"
+            fix = f"start them individually with: kvbus cluster start NAME --dir {shell_word(place.folder)}"
             raise StartError(f"{error}. All nodes were stopped again; {fix}") from error
         raise
 
@@ -157,20 +155,19 @@ def _prepared(
     if alive:
         where = f"--dir {shell_word(place.folder)}"
         raise ConfigError(
-            f"the cluster in {place.folder} is running already ({', '.join(alive)}); stop it with: "
-            f"kvbus cluster down {where}, or start one node of it with: kvbus cluster start NAME {where}"
+            f"the cluster in {place.folder} is already running ({', '.join(alive)}); stop it with: "
+            f"kvbus cluster down {where}, or start one of its nodes with: kvbus cluster start NAME {where}"
         )
     document = newest_document(before)
     before = _members(before, document)
     if before and nodes not in (None, len(before)):
         raise ConfigError(
-            f"{place.folder} holds the data of {len(before)} nodes, not {nodes}; leave out --nodes, and when it runs "
+            f"{place.folder} holds the data of {len(before)} nodes, not {nodes}; omit --nodes, and once it is running "
             f"add nodes with: kvbus cluster add --dir {shell_word(place.folder)}"
         )
     if document is not None and base_port not in (None, _base_port(before[0])):
         raise ConfigError(
-            f"nodes have joined or left the cluster in {place.folder}, which keeps its addresses since; "
-            "leave out --base-port"
+            f"nodes have joined or left the cluster in {place.folder}, so its addresses are fixed; omit --base-port"
         )
     for node in before:
         node.wait_for_end()
@@ -191,9 +188,11 @@ def _prepared(
 
 def _sites(place: ClusterFolder, dcs: str, nodes: int | None) -> Sites:
     if nodes is not None:
-        raise typer.BadParameter("--dcs says how many nodes there are; leave out --nodes", param_hint="--nodes")
+        raise typer.BadParameter("--dcs already sets the number of nodes; omit --nodes", param_hint="--nodes")
     if place.exists():
-        raise ConfigError(f"{place.folder} holds a cluster, whose nodes lie where they do; leave out --dcs")
+        raise ConfigError(
+            f"{place.folder} already contains a cluster, and its data centres cannot be changed; omit --dcs"
+        )
     return Sites.read(dcs)
 
 
@@ -201,7 +200,7 @@ def _members(nodes: list[LocalNode], document: Document | None) -> list[LocalNod
     """Return the nodes that are still members, and print a notice for each node that has left."""
     gone = departed(nodes, document)
     for node in gone:
-        complain(f"{node.name} has left the cluster and is not started; its folder can be deleted: {node.folder}")
+        complain(f"{node.name} has left the cluster and is not started; you can delete its directory: {node.folder}")
     return [node for node in nodes if node not in gone]
 
 
@@ -210,8 +209,8 @@ def _warn_of_outgoing(ports: range) -> None:
     if taken is not None:
         free = free_base_port(len(ports) // PORTS_A_NODE)
         complain(
-            f"ports {taken[0]} to {taken[-1]} are this system's for outgoing connections, so a node may find its port "
-            f"taken when it starts again; --base-port {free} is free"
+            f"ports {taken[0]} to {taken[-1]} are this system's ephemeral ports, so a node may find its port "
+            f"in use when it restarts; --base-port {free} is free"
         )
 
 
@@ -259,8 +258,8 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
         node = place.node(name)
         if started is None:
             resume = f"kvbus resume {name} --dir {shell_word(folder)}"
-            fix = f", but paused; let it go on with: {resume}" if node.is_paused() else ""
-            after(place, name, f"{name} is running already{fix}", output)
+            fix = f", but paused; resume it with: {resume}" if node.is_paused() else ""
+            after(place, name, f"{name} is already running{fix}", output)
             return
         try:
             nodes = place.nodes()
@@ -275,9 +274,9 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
             started.process.wait()
             place.note_stopped(name)
             raise
-        more = f", its links not waited for ({'; '.join(faults)})" if faults else ""
+        more = f"; did not wait for its links because of injected faults ({'; '.join(faults)})" if faults else ""
         lacks_data = readiness(node.http).get("lacks_data")
-        state = "serves, and is being filled by the others," if lacks_data else "is ready"
+        state = "is rebuilding its data and serving clients" if lacks_data else "is ready"
         after(place, name, f"{name} {state} at {node.client}{more}", output)
 
 
@@ -335,7 +334,7 @@ def _print_nodes(nodes: list[LocalNode], output: Output) -> None:
     )
     say("")
     for node in nodes:
-        say(f"{node.name} keeps its data in {node.data_dir}")
+        say(f"{node.name} stores its data in {node.data_dir}")
 
 
 def _state(node: LocalNode) -> str:

@@ -26,20 +26,23 @@ from kvbus.local.folder import ClusterFolder, LocalNode
 
 _POLL_SECONDS = 0.5
 _DEADLINE_MS = 15_000
-_SEE = "kvbus ring shows what moves"
-_FOR_GOOD = "; stop it for good, and delete its data directory"
+_SEE = "kvbus ring shows the progress"
+_FOR_GOOD = "; stop it permanently and delete its data directory"
 
 TimeoutOption = Annotated[
-    float, typer.Option("--timeout", min=0.0, help="Wait at most so many seconds for the data; they move in any case.")
+    float, typer.Option("--timeout", min=0.0, help="Seconds to wait for rebalancing, which continues after a timeout.")
 ]
-PreviewOption = Annotated[bool, typer.Option("--preview", help="Only say what would move.")]
+PreviewOption = Annotated[
+    bool, typer.Option("--preview", help="Show which replicas would move, without changing anything.")
+]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
 
 
 def add(
     folder: LocalFolderOption,
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="The new node's name; the next one if not given.")
+        str | None,
+        typer.Argument(metavar="[NAME]", help="Name of the new node. Defaults to the next name in sequence."),
     ] = None,
     timeout: TimeoutOption = 600.0,
     output: OutputOption = Output.TABLE,
@@ -53,21 +56,25 @@ def add(
     with failures_shown(output):
         place = ClusterFolder(folder)
         node = start_another(place, name)
-        with _going_on(f"{node.name} is a member, and goes on taking over its share"):
+        with _going_on(f"{node.name} has joined, and rebalancing continues"):
             moved = _wait_for_data(folder, None, timeout)
-        told = f"{node.name} is a member and holds its share; it serves clients at {node.client}"
+        told = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
         if not moved:
-            told = f"{node.name} is a member and serves clients at {node.client}; its share is on its way; {_SEE}"
+            told = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
         after(place, node.name, told, output)
 
 
 def leave(
     name: NameArgument,
     lost: Annotated[
-        bool, typer.Option("--lost", help="It will not come back: do not wait for what it has. NAME may be n3,n4.")
+        bool,
+        typer.Option(
+            "--lost",
+            help="Force-remove a permanently lost node without waiting for its data. NAME may be a list: n3,n4.",
+        ),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --lost: even if acknowledged writes may be lost.")
+        bool, typer.Option("--force", help="With --lost, proceed even if acknowledged writes may be lost.")
     ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
@@ -83,16 +90,16 @@ def leave(
     fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
     with failures_shown(output):
         if not lost and (force or "," in name):
-            raise ConfigError("--force and several names are for nodes that will not come back; add --lost")
+            raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
         # A user who interrupted the wait may repeat the command after rebalancing has finished.
         if _has_left(folder, connect, name):
             if preview:
-                raise ConfigError(f"{name} has left already")
+                raise ConfigError(f"{name} has already left")
         elif not _order(folder, connect, "leave", fields, preview, output):
             return
         elif away := ",".join(each for each in _away(folder, connect) if not lost or each not in name.split(",")):
-            complain(f"data may wait for who does not answer; if that is for good: kvbus leave {away} --lost")
-        with _going_on(f"{name} goes on leaving"):
+            complain(f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {away} --lost")
+        with _going_on(f"decommissioning of {name} continues"):
             moved = _wait_for_data(folder, connect, timeout, leaving=name)
         is_gone = moved or _has_left(folder, connect, name)
         local = [_removed_here(folder, connect, each) for each in name.split(",")] if is_gone else []
@@ -100,12 +107,12 @@ def leave(
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
             for each, node in zip(name.split(","), local, strict=True):
-                end = f" and was stopped; its folder can be deleted: {node.folder}" if node else _FOR_GOOD
+                end = f" and was stopped; you can delete its directory: {node.folder}" if node else _FOR_GOOD
                 say(f"{each} has left{end}")
             if not moved:
-                say(f"the others are still making copies of what it had; {_SEE}")
+                say(f"the other nodes are still rebuilding its replicas; {_SEE}")
         else:
-            say(f"{name} is leaving; its data are still on their way to the others; {_SEE}")
+            say(f"{name} is leaving; its data is still moving to the other nodes; {_SEE}")
         if not is_gone:
             raise typer.Exit(EXIT_ERROR)
 
@@ -113,7 +120,7 @@ def leave(
 def weight(
     name: NameArgument,
     share: Annotated[
-        float, typer.Argument(metavar="WEIGHT", min=0.01, help="1 for a usual node, 2 for one with twice the room.")
+        float, typer.Argument(metavar="WEIGHT", min=0.01, help="1 for a standard node, 2 for twice the capacity.")
     ],
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
@@ -125,12 +132,12 @@ def weight(
     with failures_shown(output):
         if not _order(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
             return
-        with _going_on(f"{name} has weight {share:g}, and the data go on moving"):
+        with _going_on(f"{name} has weight {share:g}, and rebalancing continues"):
             moved = _wait_for_data(folder, connect, timeout)
         if output is Output.JSON:
             print_json({"name": name, "weight": share, "done": moved})
         else:
-            say(f"{name} has weight {share:g}" + ("" if moved else f"; data are still moving; {_SEE}"))
+            say(f"{name} has weight {share:g}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
 
 
 def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
@@ -207,7 +214,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
                     leaving_at = epoch
                 elif leaving in members and epoch > leaving_at:
                     raise ConfigError(
-                        f"{leaving} stays, as another member was lost meanwhile; add a node and ask again"
+                        f"{leaving} remains a member because another member was lost; add a node and try again"
                     )
             if monotonic() > give_up:
                 return False

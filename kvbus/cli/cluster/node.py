@@ -13,7 +13,7 @@ import typer
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, complain, failures_shown, print_json, say
 
-ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML file.", show_default=False)]
+ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML configuration file.", show_default=False)]
 
 
 def node(config: ConfigOption) -> None:
@@ -54,7 +54,7 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
         if output is Output.JSON:
             print_json(cast("Mapping[str, object]", effective))
         else:
-            say(f"# {config} is right; with the defaults filled in it says:\n")
+            say(f"# {config} is valid. These are its settings, including the defaults:\n")
             say(toml_text(effective).rstrip())
     for warning in config_warnings(settings):
         complain(f"kvbus: {warning}")

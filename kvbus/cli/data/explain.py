@@ -14,11 +14,11 @@ _BAR = 32
 _MERGES = {
     "one answer": "one answer, nothing to merge",
     "equal": "all answers are the same",
-    "merged": "the answers differ; what one has seen replaces the other, the rest are siblings",
+    "merged": "the answers differ; newer versions replace older ones, and concurrent versions are siblings",
 }
 
-_BLOOMS = {"no": "surely not here", "maybe": "maybe here"}
-_UNTOLD = "the node's engine does not tell"
+_BLOOMS = {"no": "definitely absent", "maybe": "possibly present"}
+_UNTOLD = "not reported by the node's engine"
 
 
 def draw(explain: Mapping[str, object]) -> None:
@@ -36,13 +36,13 @@ def explain_lines(explain: Mapping[str, object]) -> list[str]:
         (
             "partition",
             [
-                f"hash {explain['hash']} lies in partition {explain['partition']} of {explain['partitions']}",
+                f"hash {explain['hash']} is in partition {explain['partition']} of {explain['partitions']}",
                 f"{_ring_bar(position)}  at {position:.4f} of the ring",
             ],
         ),
         ("coordinator", [str(explain["coordinator"])]),
         ("replicas", [_demand(explain), *(f"{replica['node']}  {replica['state']}" for replica in replicas)]),
-        ("memtable", [f"{replica['node']}  {_found(replica)}" for replica in answered] or ["nobody answered"]),
+        ("memtable", [f"{replica['node']}  {_found(replica)}" for replica in answered] or ["no replica answered"]),
         ("bloom", _lines(answered, _blooms)),
         ("sstables", _lines(answered, _tables)),
         ("merge", [f"{_MERGES.get(str(explain['merge']), explain['merge'])}: {_siblings(explain['siblings'])}"]),
@@ -61,7 +61,7 @@ def _ring_bar(position: float) -> str:
 
 
 def _demand(explain: Mapping[str, object]) -> str:
-    word = "demanded by the request" if explain["demanded"] else "the keyspace's target"
+    word = "strict quorum set by the request" if explain["demanded"] else "the keyspace's setting"
     return f"R = {explain['required']}, {word}"
 
 
@@ -84,7 +84,7 @@ def _lines(
         name = str(replica["node"])
         for number, line in enumerate(draw_one(replica)):
             found.append(f"{name if not number else ' ' * len(name)}  {line}")
-    return found or ["nobody answered"]
+    return found or ["no replica answered"]
 
 
 def _blooms(replica: Mapping[str, object]) -> list[str]:
@@ -92,7 +92,7 @@ def _blooms(replica: Mapping[str, object]) -> list[str]:
         return [_UNTOLD]
     blooms = cast("Sequence[tuple[str, str]]", replica.get("blooms", ()))
     if not blooms:
-        return ["not asked: the memtable has it" if replica.get("memtable") == "hit" else "no table's range has it"]
+        return ["not checked: found in the memtable" if replica.get("memtable") == "hit" else "no table covers the key"]
     return [f"{table}  {_BLOOMS[answer]}" for table, answer in blooms]
 
 
@@ -102,8 +102,8 @@ def _tables(replica: Mapping[str, object]) -> list[str]:
     tables = cast("Sequence[Mapping[str, object]]", replica.get("sstables", ()))
     return [
         f"{table['table']}, level {table['level']}, block {table['block']}, "
-        f"{'from the block cache' if table['cached'] else 'from the disk'}: "
-        f"{_siblings(replica['siblings']) if table['found'] else 'not there, the filter was wrong'}"
+        f"{'from the block cache' if table['cached'] else 'from disk'}: "
+        f"{_siblings(replica['siblings']) if table['found'] else 'not found (Bloom filter false positive)'}"
         for table in tables
     ] or ["none read"]
 

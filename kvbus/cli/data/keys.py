@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _TOGETHER = 1000
 """The number of keys per batch in ``delete --prefix``."""
 
-ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="Text, or - for standard input.")]
+ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")]
 
 
 def put(
@@ -107,7 +107,7 @@ def delete(
     context = _context(ctx)
     if prefix:
         if ctx is not None or receipt or debug:
-            raise typer.BadParameter("deletes many keys; leave out what is about one", param_hint="--prefix")
+            raise typer.BadParameter("cannot be combined with --ctx, --receipt or --debug", param_hint="--prefix")
         _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
     with failures_shown(output), connected(folder, connect, ks) as link:
@@ -115,7 +115,7 @@ def delete(
             _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
         )
         is_kept = context == b"" and not link.newest_counts()
-        done = "removed nothing (the ctx is empty) of" if is_kept else "deleted"
+        done = "deleted nothing (the ctx is empty) from" if is_kept else "deleted"
         _print_write(link, done, key, reply, debug, output)
 
 
@@ -130,7 +130,7 @@ def _delete_all(
         if output is Output.JSON:
             print_json({"deleted": count})
         else:
-            say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key of {ks} begins with {prefix}")
+            say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
 
 
 def get(
@@ -143,10 +143,10 @@ def get(
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
-    explain: Annotated[bool, typer.Option("--explain", help="Draw the request's way.")] = False,
+    explain: Annotated[bool, typer.Option("--explain", help="Show each step of the read path.")] = False,
     stale: StaleOption = False,
     debug: DebugOption = False,
-    raw: Annotated[bool, typer.Option("--raw", help="Write the value alone, as it is stored.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print only the value, exactly as stored.")] = False,
     output: ValueOutputOption = None,
 ) -> None:
     """Get the value of a key.
@@ -155,7 +155,7 @@ def get(
     """
     shows_more = receipt or explain or debug
     if raw and (shows_more or output is Output.JSON):
-        raise typer.BadParameter("writes the value alone: leave out what shows more", param_hint="--raw")
+        raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
     with failures_shown(output or Output.TABLE), connected(folder, connect, ks) as link:
         reply = link.client.get(
@@ -183,7 +183,7 @@ def get(
 def cas(
     key: KeyArgument,
     value: ValueArgument,
-    rev: Annotated[int, typer.Option("--rev", min=0, help="The revision you read; 0: it must not exist.")],
+    rev: Annotated[int, typer.Option("--rev", min=0, help="Expected revision. 0 means that the key must not exist.")],
     ttl_ms: TtlOption = None,
     folder: FolderOption = None,
     connect: ConnectOption = None,
@@ -200,8 +200,8 @@ def cas(
     with failures_shown(output), connected(folder, connect, ks) as link:
         if link.mode() == "ap":
             raise Unsupported(
-                f"cas is not served by keyspaces of mode ap, which {ks} is; "
-                "write with kvbus put --ctx and the context that kvbus get shows with --debug"
+                f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
+                "use kvbus put --ctx with the context from kvbus get --debug"
             )
         reply = link.client.cas(_bytes(key), data, rev=rev, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms)
         _print_write(link, "stored", key, reply, False, output)
@@ -209,9 +209,9 @@ def cas(
 
 def incr(
     key: KeyArgument,
-    by: Annotated[int, typer.Option("--by", help="What to add; may be negative.")] = 1,
+    by: Annotated[int, typer.Option("--by", help="Amount to add. May be negative.")] = 1,
     once: Annotated[
-        str | None, typer.Option("--id", help="A name for this increment: asked for again, it is done once.")
+        str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
     ] = None,
     ttl_ms: TtlOption = None,
     folder: FolderOption = None,
@@ -234,7 +234,7 @@ def incr(
 
 def touch(
     key: KeyArgument,
-    ttl_ms: Annotated[int, typer.Argument(metavar="MS", min=1, help="How long the value lives from now on.")],
+    ttl_ms: Annotated[int, typer.Argument(metavar="MS", min=1, help="The new TTL in milliseconds.")],
     folder: FolderOption = None,
     connect: ConnectOption = None,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
@@ -268,7 +268,7 @@ def _context(given: str | None) -> bytes | None:
     try:
         return bytes.fromhex(given)
     except ValueError:
-        raise typer.BadParameter("must be the hex text of an earlier reply's ctx", param_hint="--ctx") from None
+        raise typer.BadParameter("must be the hexadecimal ctx of an earlier reply", param_hint="--ctx") from None
 
 
 def _version(link: Connection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
@@ -327,7 +327,7 @@ def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str
     """Write only the value's bytes to standard output. All messages go to standard error."""
     if len(reply.values) > 1:
         siblings = f"{len(reply.values)} siblings, which -o json shows"
-        complain(f"kvbus: {readable(_bytes(key))} has {siblings}; write one that replaces them: {resolving_put}")
+        complain(f"kvbus: {readable(_bytes(key))} has {siblings}; to resolve them, run: {resolving_put}")
         raise typer.Exit(EXIT_ERROR)
     if reply.values:
         typer.echo(reply.values[0], nl=False)
@@ -353,9 +353,7 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
         rows = [[name, f"{number}", readable(value)] for number, value in enumerate(reply.values, 1)]
         table(["key", "sibling", "value"], rows, cut=["key", "value"])
     if len(reply.values) > 1 and reply.ctx is not None:
-        say(
-            f"\n{len(reply.values)} siblings: nobody has said yet which value counts. Write one that replaces them all:"
-        )
+        say(f"\n{len(reply.values)} siblings from concurrent writes. To resolve them, write a new value:")
         say(f"  {resolving_put}")
     _print_worth(link, reply, debug, "answered")
     if reply.explain is not None:
@@ -368,7 +366,7 @@ def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did:
     """Print the degraded warning and the receipt, if any. With ``--debug``, also print the context and dots."""
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
-        complain(f"degraded: {replicas} {did}, fewer owners of the key than the keyspace aims at")
+        complain(f"degraded: {replicas} {did}, but too few of the key's owners responded to meet the keyspace's quorum")
     if reply.receipt is not None:
         receipt = reply.receipt
         names = ", ".join(cast("Sequence[str]", receipt.get("replicas", ())))
@@ -376,7 +374,7 @@ def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did:
             names = f"a majority of {names}"
             did = f"{did}; term {receipt['term']}, entry {receipt.get('log_index')}"
         elif hinted := receipt.get("hinted"):
-            did += f", {hinted} of them in place of owners (hinted)"
+            did += f", {hinted} of them on fallback nodes (hinted)"
         say(
             f"receipt   {receipt.get('guarantee')}: {names} {did}; "
             f"coordinator {receipt.get('node')}, epoch {receipt.get('epoch')}, mode {receipt.get('mode')}"

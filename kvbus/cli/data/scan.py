@@ -26,12 +26,12 @@ _PAGE_KEYS = 1000
 
 
 def scan(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin so.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="List only keys with this prefix.")] = "",
     folder: FolderOption = None,
     connect: ConnectOption = None,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
-    values: Annotated[bool, typer.Option("--values", help="Show the values too.")] = False,
-    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Stop after so many keys.")] = None,
+    values: Annotated[bool, typer.Option("--values", help="Also show the values.")] = False,
+    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of keys to list.")] = None,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
     cl: LevelOption = None,
@@ -64,7 +64,7 @@ def scan(
         print_json(listing)
         return
     if wanted and not keys and not entries.degraded:
-        complain(no_key_begins(wanted, ks, "a keyspace is named with --ks"))
+        complain(no_key_begins(wanted, ks, "use --ks to select a keyspace"))
         return
     if values:
         rows = [[readable(key), readable(value)] for key, each in zip(keys, found, strict=True) for value in each]
@@ -72,7 +72,7 @@ def scan(
     else:
         for key in keys:
             say(readable(key))
-    more = "; there may be more, --limit ended the list" if len(keys) == limit else ""
+    more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
     complain(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
     if entries.degraded:
-        complain("degraded: too few replicas answered for the list to be surely complete")
+        complain("degraded: too few replicas answered, so the list may be incomplete")

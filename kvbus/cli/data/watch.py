@@ -14,8 +14,10 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 if TYPE_CHECKING:
     from kvbus.client.api.watch import Change
 
-PrefixArgument = Annotated[str, typer.Argument(metavar="[PREFIX]", help="What the keys begin with; all if not given.")]
-InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", help="Begin with what there is.")]
+PrefixArgument = Annotated[
+    str, typer.Argument(metavar="[PREFIX]", help="Watch only keys with this prefix. Defaults to all keys.")
+]
+InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", help="Print the current values first.")]
 
 
 def watch(

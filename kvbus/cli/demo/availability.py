@@ -14,7 +14,7 @@ from kvbus.errors import ClientError
 
 KEYSPACES = {"AP": "default", "CP": "bank"}
 """The demo's keyspaces, by mode."""
-_SITUATIONS = ("a server down", "cut-off minority", "majority")
+_SITUATIONS = ("one node down", "minority side", "majority side")
 
 Ask: TypeAlias = Callable[[], PutReply | GetReply]
 
@@ -34,15 +34,15 @@ class Answered:
     def summary(self, mode: str, situation: str) -> str:
         """Summarise the recorded outcomes for one mode and situation in a word or two."""
         found = self._told.get((mode, situation), [])
-        refused = sum(text.startswith("refused") for text in found)
+        refused = sum(text.startswith("rejected") for text in found)
         if refused:
-            return "refuses" if refused == len(found) else "refuses some"
+            return "unavailable" if refused == len(found) else "partly available"
         if not found:
             return ""
-        return "answers, degraded" if any("degraded" in text for text in found) else "answers"
+        return "available, degraded" if any("degraded" in text for text in found) else "available"
 
     def show(self, console: Console) -> None:
-        table = Table("mode", *_SITUATIONS, title="Who answered", title_justify="left")
+        table = Table("mode", *_SITUATIONS, title="Availability", title_justify="left")
         for mode in KEYSPACES:
             table.add_row(mode, *(self.summary(mode, situation) for situation in _SITUATIONS))
         console.print(table)
@@ -54,8 +54,8 @@ def told(ask: Ask) -> str:
     try:
         reply = ask()
     except ClientError as error:
-        check(error.code == "no_quorum" and error.definite, f"only a quorum that is not there is refused, not {error}")
-        return f"refused: {error.details['alive']} of {error.details['required']}"
+        check(error.code == "no_quorum" and error.definite, f"the only error is no_quorum (got: {error})")
+        return f"rejected: {error.details['alive']} of {error.details['required']}"
     degraded = ", degraded" if reply.degraded else ""
     if isinstance(reply, PutReply):
         return f"ok{degraded}"

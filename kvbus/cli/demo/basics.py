@@ -28,7 +28,7 @@ _WHILE_DEAD = 2000
 def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]:
     """Run step 1: write the Unicode database through n1, and verify every byte by reading through n2."""
     data = list(records())
-    console.print(f"\n[bold]1  Load[/]  {len(data):,} named characters of Unicode, one JSON record each; e.g.")
+    console.print(f"\n[bold]1  Load[/]  {len(data):,} named Unicode characters, one JSON record each, for example:")
     key, value = data[33]
     console.print(f"   {key.decode()}  {value.decode()}", style="dim", highlight=False)
     with _progress(console) as progress, stage.client("n1") as writer, stage.client("n2") as reader:
@@ -44,20 +44,20 @@ def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]
             for (key, value), found in zip(
                 chunk, reader.get_many([key for key, _ in chunk], raise_on_error=True), strict=True
             ):
-                check(isinstance(found, GetReply) and found.values == [value], f"{key!r} came back as it was written")
+                check(isinstance(found, GetReply) and found.values == [value], f"{key!r} is read back unchanged")
             progress.advance(task, len(chunk))
         reading = perf_counter() - begun
-    console.print("   every byte is the same\n")
+    console.print("   all records were read back unchanged\n")
     return [
-        Measured("records loaded through n1, W=2, synced", f"{len(data):,} at {len(data) / writing:,.0f}/s"),
+        Measured("records loaded through n1, W=2, fsynced", f"{len(data):,} at {len(data) / writing:,.0f}/s"),
         Measured("records read through n2, R=2, all verified", f"{len(data):,} at {len(data) / reading:,.0f}/s"),
     ]
 
 
 def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
     """Run step 2: create siblings with concurrent updates on two nodes, and resolve them with one write."""
-    console.print("[bold]2  Concurrent updates[/]  the clock counts the events each node coordinated\n")
-    table = Table("", "through", "has seen", "clock", "finds", box=None, padding=(0, 2))
+    console.print("[bold]2  Concurrent updates[/]  the vector clock counts the writes that each node coordinated\n")
+    table = Table("", "through", "context", "clock", "returns", box=None, padding=(0, 2))
     key = b"cart"
     with stage.client("n1") as x, stage.client("n2") as y, stage.client("n3") as z:
         d1 = x.put(key, b"D1")
@@ -87,7 +87,7 @@ def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
 
 def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
     """Run step 3: kill n3, and show that reads and writes continue but a strict quorum of three is rejected."""
-    console.print("[bold]3  Kill n3[/]  SIGKILL, no goodbye")
+    console.print("[bold]3  Kill n3[/]  with SIGKILL, as in a crash")
     stage.nodes["n3"].kill()
     elected = _ask_with_a_server_down(stage, answered)
     begun = perf_counter()
@@ -101,40 +101,41 @@ def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list
     times.sort()
     p99_ms = times[len(times) * 99 // 100] * 1000
     console.print(f"   {len(times):,} writes and reads with two nodes, none failed; p99 {p99_ms:.1f} ms")
-    console.print(f"   a put that demands w=3: [yellow]{refusal}[/]")
-    console.print(f"   CP: after {elected:.1f} s all partitions answer, those that n3 led with new leaders\n")
+    console.print(f"   a put with a strict quorum, w=3: [yellow]{refusal}[/]")
+    console.print(f"   CP: new leaders replaced n3, and all partitions were available after {elected:.1f} s\n")
     return [
-        Measured("all CP partitions answer after n3's death", f"{elected:.1f} s"),
-        Measured("operations with n3 dead, none failed", f"{len(times):,} in {perf_counter() - begun:.1f} s"),
-        Measured("their p99, one at a time", f"{p99_ms:.1f} ms"),
+        Measured("CP failover after n3 was killed", f"{elected:.1f} s"),
+        Measured("operations with n3 down, none failed", f"{len(times):,} in {perf_counter() - begun:.1f} s"),
+        Measured("p99 latency of those operations, sequential", f"{p99_ms:.1f} ms"),
     ]
 
 
 def return_of_the_node(stage: TemporaryCluster, console: Console) -> list[Measured]:
     """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
-    console.print("[bold]4  Restart n3[/]  from its own log")
+    console.print("[bold]4  Restart n3[/]  from its commit log")
     begun = perf_counter()
     stage.start("n3")
     back = perf_counter() - begun
     sample = list(records())[::34]
     with stage.client("n3") as client:
         keys = cast("int", client.stats()["engine_keys"])
-        check(keys >= sum(1 for _ in records()), "n3 has all that it had, from its log")
+        check(keys >= sum(1 for _ in records()), "n3 recovers all its keys from its commit log")
         for (key, value), found in zip(
             sample, client.get_many([key for key, _ in sample], raise_on_error=True), strict=True
         ):
-            check(isinstance(found, GetReply) and found.values == [value], f"{key!r} is there through n3")
+            check(isinstance(found, GetReply) and found.values == [value], f"{key!r} can be read through n3")
         missed = client.get_many(
             [f"while-dead-{number}".encode() for number in range(_WHILE_DEAD // 2)], raise_on_error=True
         )
         check(
-            all(isinstance(each, GetReply) and each.values for each in missed), "n3 finds what it missed, at the others"
+            all(isinstance(each, GetReply) and each.values for each in missed),
+            "reads through n3 return the writes that it missed",
         )
-    console.print(f"   {keys:,} keys came back from the log; n3 was linked {back:.1f} s after its start")
-    console.print(f"   {len(sample):,} samples, and what it missed, are read through n3 and one other (R=2)\n")
+    console.print(f"   {keys:,} keys were recovered from the log; n3 reconnected {back:.1f} s after it started")
+    console.print(f"   {len(sample):,} sample keys and all missed writes were read through n3 (R=2)\n")
     return [
-        Measured("n3 back from its log and linked", f"{back:.1f} s"),
-        Measured("data of three nodes on the disk", f"{stage.data_bytes() / 1e6:.0f} MB"),
+        Measured("n3 recovered and reconnected after", f"{back:.1f} s"),
+        Measured("disk usage of all three nodes", f"{stage.data_bytes() / 1e6:.0f} MB"),
     ]
 
 
@@ -147,8 +148,8 @@ def _ask_with_a_server_down(stage: TemporaryCluster, answered: Answered) -> floa
     elected = perf_counter() - begun
     for mode, keyspace in KEYSPACES.items():
         with stage.cluster_client(keyspace=keyspace) as client:
-            answered.ask(mode, "a server down", partial(client.put, b"n3-is-dead", b"yes"))
-            answered.ask(mode, "a server down", partial(client.get, b"n3-is-dead"))
+            answered.ask(mode, "one node down", partial(client.put, b"n3-is-dead", b"yes"))
+            answered.ask(mode, "one node down", partial(client.get, b"n3-is-dead"))
     return elected
 
 
@@ -156,9 +157,9 @@ def _refusal(client: Client) -> str:
     try:
         client.put(b"all-three", b"?", w=3)
     except ClientError as error:
-        check(error.code == "no_quorum" and error.definite, "w=3 is refused, definitely")
+        check(error.code == "no_quorum" and error.definite, "w=3 is rejected with a definite error")
         return f"{error.code}, {error.details['alive']} of {error.details['required']} alive, nothing was applied"
-    raise DemoFailed("not so: a put with w=3 is refused while a replica is dead")
+    raise DemoFailed("demo check failed: a put with w=3 is rejected while a replica is down")
 
 
 def _timed(act: Callable[[], object]) -> float:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def demo(
     scene: Annotated[
-        Literal["all", "scale"], typer.Argument(help="scale: a cluster that grows and shrinks with its traffic.")
+        Literal["all", "scale"], typer.Argument(help="all runs the main tour; scale demonstrates autoscaling.")
     ] = "all",
 ) -> None:
     """Run a guided tour on a temporary local cluster.
@@ -32,16 +32,16 @@ def demo(
     begun = perf_counter()
     with failures_shown(Output.TABLE):
         measured = _scale(console) if scene == "scale" else _all(console, begun)
-        _show(console, [*measured, Measured("the whole demo", f"{perf_counter() - begun:.1f} s")])
+        _show(console, [*measured, Measured("total demo time", f"{perf_counter() - begun:.1f} s")])
         console.print(
-            f"\nA cluster of your own:  {own_command()} cluster up --dir /tmp/kv", markup=False, highlight=False
+            f"\nStart your own cluster:  {own_command()} cluster up --dir /tmp/kv", markup=False, highlight=False
         )
 
 
 def _scale(console: Console) -> list[Measured]:
     from kvbus.cli.demo import scale
 
-    console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, and more when they are needed")
+    console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, with more added under load")
     return scale.act(console)
 
 
@@ -50,7 +50,7 @@ def _all(console: Console, begun: float) -> list[Measured]:
     from kvbus.cli.demo.availability import KEYSPACES, Answered
     from kvbus.local.temporary import TemporaryCluster
 
-    console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write synced to disk")
+    console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
     answered = Answered()
     with TemporaryCluster(3, {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}) as stage:
         measured = [Measured("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
@@ -66,7 +66,7 @@ def _show(console: Console, measured: Sequence[Measured]) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    table = Table("measured", "figure", title="What was measured", title_justify="left")
+    table = Table("measurement", "result", title="Measurements", title_justify="left")
     for row in measured:
         table.add_row(row.what, escape(row.figure))
     console.print(table)

@@ -30,7 +30,7 @@ def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[M
 
     Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
     """
-    console.print(f"[bold]5  Cut the network[/]  {_SIDES}\n")
+    console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
     begun = perf_counter()
     stage.cut(parted_ways(_SIDES, list(stage.nodes)))
     with ExitStack() as clients:
@@ -51,18 +51,18 @@ def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[M
         siblings = lone["AP"].get(_KEY, r=1)
         check(sorted(siblings.values) == [b"crisps", b"wine"], "each node has both sides' writes")
         merged = lone["AP"].put(_KEY, b", ".join(sorted(siblings.values)), ctx=siblings.ctx, cl="all")
-        check(not merged.degraded, "the merged value is on all three")
-        check(majority["AP"].get(_KEY).values == [b"crisps, wine"], "one value again, on the other side too")
+        check(not merged.degraded, "the merged value is on all three replicas")
+        check(majority["AP"].get(_KEY).values == [b"crisps, wine"], "the other side also reads the merged value")
         check(lone["CP"].get(_KEY).values == [b"crisps"], "n1 has the majority's history")
-    console.print(f"   Healed: all copies are equal after {equal:.1f} s, without a read.")
-    console.print("   AP: every node has the siblings [cyan]crisps[/] and [cyan]wine[/]; one put makes them one value")
-    console.print("   CP: every node has [cyan]crisps[/]; there never was anything else\n")
+    console.print(f"   Healed: all replicas converged after {equal:.1f} s, without any read repair.")
+    console.print("   AP: every node has the siblings [cyan]crisps[/] and [cyan]wine[/]; one put resolves them")
+    console.print("   CP: every node has [cyan]crisps[/]; the minority's write was rejected\n")
     answered.show(console)
     return [
-        Measured("first put on the cut-off side, link still up", f"{first:.2f} s"),
-        Measured("cut noticed by both sides after", f"{noticed:.1f} s"),
-        Measured("links back after the heal", f"{healed:.1f} s"),
-        Measured("all copies equal after the heal", f"{equal:.1f} s"),
+        Measured("first put on the minority side, before detection", f"{first:.2f} s"),
+        Measured("network partition detected after", f"{noticed:.1f} s"),
+        Measured("links restored after healing", f"{healed:.1f} s"),
+        Measured("replicas converged after healing", f"{equal:.1f} s"),
     ]
 
 
@@ -70,10 +70,10 @@ def _ask_both_sides(
     console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: Answered
 ) -> None:
     """Send the same requests in both modes to both sides, and show the replies side by side."""
-    table = Table("side", "asks", "AP is told", "in", "CP is told", "in", box=None, padding=(0, 2, 0, 0))
+    table = Table("side", "request", "AP reply", "time", "CP reply", "time", box=None, padding=(0, 2, 0, 0))
     for side, situation, clients, value in (
-        ("n1", "cut-off minority", lone, b"wine"),
-        ("n2, n3", "majority", majority, b"crisps"),
+        ("n1", "minority side", lone, b"wine"),
+        ("n2, n3", "majority side", majority, b"crisps"),
     ):
         for what in ("put", "get"):
             cells: list[str] = []
@@ -84,18 +84,18 @@ def _ask_both_sides(
             table.add_row(side, what, *cells)
         begun, w = perf_counter(), len(clients) if clients is lone else 3
         text = told(partial(clients["AP"].put, _KEY, b"?", w=w))
-        check(text.startswith("refused"), "a demand that a side cannot meet is refused")
+        check(text.startswith("rejected"), "a strict quorum that a side cannot meet is rejected")
         table.add_row(side, f"put, w={w}", _coloured(text), _spent(begun))
     console.print(Padding(table, (0, 0, 1, 3)))
-    expected = {("AP", "cut-off minority"): "answers, degraded", ("CP", "cut-off minority"): "refuses"}
+    expected = {("AP", "minority side"): "available, degraded", ("CP", "minority side"): "unavailable"}
     for mode in KEYSPACES:
-        for situation in ("cut-off minority", "majority"):
+        for situation in ("minority side", "majority side"):
             found = answered.summary(mode, situation)
-            check(found == expected.get((mode, situation), "answers"), f"the {situation} in {mode}: {found}")
+            check(found == expected.get((mode, situation), "available"), f"the {situation} in {mode}: {found}")
 
 
 def _coloured(text: str) -> str:
-    return f"[{'yellow' if 'degraded' in text or 'refused' in text else 'green'}]{text}[/]"
+    return f"[{'yellow' if 'degraded' in text or 'rejected' in text else 'green'}]{text}[/]"
 
 
 def _spent(begun: float) -> str:
@@ -107,7 +107,9 @@ def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
     end = monotonic() + _PATIENCE_SECONDS
     while not all(_sees(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))):
         if monotonic() > end:
-            raise DemoFailed(f"not so: the links between {_SIDES} are {state} within {_PATIENCE_SECONDS:.0f} s")
+            raise DemoFailed(
+                f"demo check failed: the links between {_SIDES} are {state} within {_PATIENCE_SECONDS:.0f} s"
+            )
         sleep(_LOOK_SECONDS)
 
 
@@ -121,7 +123,7 @@ def _wait_for_equal_copies(stage: TemporaryCluster) -> None:
         if all(each == told[0] for each in told):
             return
         if monotonic() > end:
-            raise DemoFailed(f"not so: all copies are equal within {_PATIENCE_SECONDS:.0f} s")
+            raise DemoFailed(f"demo check failed: all replicas converge within {_PATIENCE_SECONDS:.0f} s")
         sleep(_LOOK_SECONDS)
 
 

@@ -26,4 +26,4 @@ def check(condition: bool, claim: str) -> None:
         DemoFailed: The condition is false.
     """
     if not condition:
-        raise DemoFailed(f"not so: {claim}")
+        raise DemoFailed(f"demo check failed: {claim}")

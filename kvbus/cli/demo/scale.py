@@ -47,8 +47,10 @@ def act(console: Console) -> list[Measured]:
         with Traffic(addresses) as traffic:
             watch, begun = Watch(lambda: addresses), monotonic()
             busy = _measured(watch, traffic)
-            console.print(f"   four clients ask as fast as they can: each node is {busy:.0%} busy")
-            console.print(f"   The target here is half of that, so that it fits on this machine: {busy / 2:.0%}\n")
+            console.print(f"   four clients send requests as fast as they can: each node is {busy:.0%} busy")
+            console.print(
+                f"   the target load is half of that, so that the demo fits on this machine: {busy / 2:.0%}\n"
+            )
             rules = Rules(min=_LEAST, max=_MOST, target=busy / 2, out_after=3, in_after=5, pause=3)
 
             def tell(text: str) -> None:
@@ -62,14 +64,14 @@ def act(console: Console) -> list[Measured]:
             _run_until(_LEAST, steps, traffic)
             tell(f"[green]{_LEAST} nodes[/] again\n")
             shrunk = monotonic() - begun - grown
-        check(traffic.failure is None, f"no operation fails, but {traffic.failure}")
+        check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         with stage.cluster_client() as client:
             keys = traffic.verify(client)
     console.print(f"   {traffic.operations:,} operations, none failed; all {keys:,} keys have their last value\n")
     return [
-        Measured("from three nodes to five", f"{grown:.0f} s"),
-        Measured("and back, after the traffic fell", f"{shrunk:.0f} s"),
-        Measured("operations meanwhile, none failed", f"{traffic.operations:,}"),
+        Measured("scale-out from three nodes to five", f"{grown:.0f} s"),
+        Measured("scale-in after the traffic fell", f"{shrunk:.0f} s"),
+        Measured("operations during scaling, none failed", f"{traffic.operations:,}"),
         Measured("keys with their last value at the end", f"{keys:,}, all"),
     ]
 
@@ -88,10 +90,10 @@ def _run_until(nodes: int, steps: Controller, traffic: Traffic) -> None:
     end = monotonic() + _PATIENCE_SECONDS
     while True:
         decision = steps.turn()
-        check(traffic.failure is None, f"no operation fails, but {traffic.failure}")
+        check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         check(decision.cause != "failed", decision.reason)
         if steps.last is not None and steps.last.nodes == nodes and not (steps.last.change or steps.last.away):
             return
         if monotonic() > end:
-            raise DemoFailed(f"not so: {nodes} nodes within {_PATIENCE_SECONDS:.0f} s; {decision.reason}")
+            raise DemoFailed(f"demo check failed: {nodes} nodes within {_PATIENCE_SECONDS:.0f} s; {decision.reason}")
         sleep(1)

@@ -20,7 +20,7 @@ _LOOK_SECONDS = 0.05
 
 def act(console: Console) -> list[Measured]:
     """Write and read a key on five nodes while all its owners are down, then wait for hinted handoff."""
-    console.print("[bold]6  Kill all owners of a key[/]  five nodes, three copies")
+    console.print("[bold]6  Kill all owners of a key[/]  five nodes, three replicas")
     with TemporaryCluster(5) as stage:
         with stage.client("n1") as client:
             client.put(_KEY, b"beer")
@@ -34,10 +34,10 @@ def act(console: Console) -> list[Measured]:
             refused = _refusal(first)
             put = first.put(_KEY, b"wine", receipt=True)
             hinted = cast("int", (put.receipt or {})["hinted"])
-            check(put.degraded and hinted == len(others), "the two others take a copy each")
-            check(second.get(_KEY).values == [b"wine"], "the copy is read through the other one")
-            console.print(f"   {', '.join(owners)} had the key and are dead; {' and '.join(others)} never had it")
-            console.print(f"   get: [yellow]{refused}[/], as nobody there knows whether the key exists")
+            check(put.degraded and hinted == len(others), "both fallback nodes store the write")
+            check(second.get(_KEY).values == [b"wine"], "the write can be read through the other fallback node")
+            console.print(f"   {', '.join(owners)} own the key and are down; {' and '.join(others)} are fallback nodes")
+            console.print(f"   get: [yellow]{refused}[/], because no running node knows whether the key exists")
             console.print(f"   put: [green]ok[/], degraded, hinted={hinted}; get: [green]wine[/]")
             begun = perf_counter()
             for owner in owners:
@@ -47,9 +47,9 @@ def act(console: Console) -> list[Measured]:
             for owner in owners:
                 with stage.client(owner) as client:
                     check(sorted(client.get(_KEY).values) == [b"beer", b"wine"], f"{owner} has both writes")
-    console.print(f"   {handed_over:.1f} s after the owners' restart they have [cyan]beer[/] and [cyan]wine[/],")
-    console.print("   and the other two have given up their copies\n")
-    return [Measured("owners restarted and given their copies after", f"{handed_over:.1f} s")]
+    console.print(f"   {handed_over:.1f} s after their restart, the owners have [cyan]beer[/] and [cyan]wine[/],")
+    console.print("   and the fallback nodes have handed off their replicas\n")
+    return [Measured("owners restarted and handoff finished after", f"{handed_over:.1f} s")]
 
 
 def _refusal(client: Client) -> str:
@@ -57,12 +57,12 @@ def _refusal(client: Client) -> str:
         client.get(_KEY)
     except ClientError as error:
         return error.code
-    raise DemoFailed("not so: a read is refused where no copy is")
+    raise DemoFailed("demo check failed: a read is rejected when no replica is reachable")
 
 
 def _wait_until_handed_over(clients: Sequence[Client]) -> None:
     end = monotonic() + _PATIENCE_SECONDS
     while any(cast("int", client.stats()["ap_fallback_partitions"]) for client in clients):
         if monotonic() > end:
-            raise DemoFailed(f"not so: copies are handed over within {_PATIENCE_SECONDS:.0f} s")
+            raise DemoFailed(f"demo check failed: hinted handoff finishes within {_PATIENCE_SECONDS:.0f} s")
         sleep(_LOOK_SECONDS)

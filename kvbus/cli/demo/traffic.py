@@ -74,4 +74,4 @@ class Traffic:
 
 def _read(client: Client, expected: dict[bytes, bytes]) -> None:
     for (key, value), found in zip(expected.items(), client.get_many(list(expected), raise_on_error=True), strict=True):
-        check(isinstance(found, GetReply) and found.values == [value], f"{key!r} has what was written last")
+        check(isinstance(found, GetReply) and found.values == [value], f"{key!r} has the latest value")

@@ -39,6 +39,6 @@ def check(
         for each in wrong:
             say(each.message)
     else:
-        say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up, and no copy is missing")
+        say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up, and no replica is missing")
     if wrong:
         raise typer.Exit(EXIT_ERROR)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _ALIKE = ("dc", "rack", "weight", "epoch")
 """Columns that are hidden when all nodes have the same value."""
-_PROMISES = ("a read sees", "if fewer answer")
+_PROMISES = ("a read sees", "without a quorum")
 _AWAITED = "ap_collection_waits_for_"
 _COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer": "bold red"}
 
@@ -106,20 +106,20 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
     stats = [account.stats for account in found.accounts.values()]
     if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
         yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
-        yield "records that a node gives away count there, up to twice, until a compaction", ""
+        yield "moved records are counted on their source node, up to twice, until a compaction", ""
     for name, seconds in wrong_clocks(found.accounts).items():
         way = "ahead of" if seconds > 0 else "behind"
         yield (
             f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
-            "values expire at a wrong time",
+            "values expire at the wrong time",
             "yellow",
         )
     if any(node.is_witness for node in found.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
     if awaited := dict.fromkeys(name for account in found.accounts.values() for name in _awaited(account)):
-        yield f"deleted keys are kept until {names(list(awaited))} can say that no older copy is left there", ""
+        yield f"tombstones are kept until {names(list(awaited))} can confirm that no older version remains", ""
     if faults := _faults(found):
-        yield "broken on purpose, until kvbus heal:", ""
+        yield "injected faults (remove them with kvbus heal):", ""
     for line in faults:
         yield f"  {line}", ""
 
@@ -142,7 +142,7 @@ def _draw_keyspaces(found: Survey) -> None:
     tell("")
     table(["keyspace", "mode", "r", "w", *_PROMISES], rows, wrapped=_PROMISES)
     if newest := [name for name, keyspace in keyspaces.items() if keyspace.get("conflicts") == "newest"]:
-        tell(f"\nof concurrent writes to {names(newest)} the newest stays")
+        tell(f"\nlast write wins for concurrent writes to {names(newest)}")
 
 
 def _awaited(account: Account) -> list[str]:

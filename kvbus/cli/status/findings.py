@@ -13,12 +13,12 @@ from kvbus.core.types import NodeIndex
 
 _MOST_NAMES = 5
 _SAID_OF_NODES = {
-    "engine_read_only": "takes no writes; its log says whether the disk is full",
-    "engine_damaged_tables": "has damaged tables, in whose place other replicas answer; see kvbus verify",
-    "ap_filling": "had its data directory emptied or restored; all other owners of its keys fill it",
-    "cp_learners": "has new, restored or damaged data: in CP keyspaces it counts once a majority of other nodes has "
-    "filled it, or all members are up",
-    "ap_fallback_partitions": "still holds copies of partitions that have moved, or whose owners were away",
+    "engine_read_only": "is read-only; check its log to see whether the disk is full",
+    "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
+    "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
+    "cp_learners": "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
+    "majority of the other nodes, or once all members are up",
+    "ap_fallback_partitions": "still holds replicas of partitions that have moved or whose owners were unreachable",
 }
 """The message to report for each node statistic that is not zero."""
 
@@ -52,7 +52,7 @@ def absence(node: NodeView, answers: bool) -> str:
     if node.status == "up":
         return "" if answers else f"{node.name} does not answer"
     how = "answers here, but" if answers else "does not answer, and"
-    return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot hear it"
+    return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
 
 
 def _absences(found: Survey) -> Iterator[Finding]:
@@ -76,17 +76,19 @@ def _refusals(found: Survey) -> Iterator[Finding]:
         if keyspace["mode"] == "cp":
             led = {partition for account in accounts for partition in _led(account)}
             refused = {"reads and writes": len(owners) - len(led)}
-            why = "no majority of their copies has a leader"
+            why = "no majority of their replicas has a leader"
             if any(node.is_witness and found.accounts[node.name].stats.get("cp_leaders") for node in found.members):
-                why += " that has their newest writes; start the members that are down, or, where these were given up, "
-                why += "the witness with an empty data directory"
+                why += (
+                    " that has their newest writes; start the members that are down, or, if they were force-removed, "
+                )
+                why += "restart the witness with an empty data directory"
         else:
             refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
-            why = "too few of their copies can be reached"
+            why = "too few of their replicas are reachable"
         for what, count in refused.items():
             if count:
                 which = "all" if count == len(owners) else "some"
-                yield Finding("keyspace", name, f"keyspace {name} refuses {what} of {which} keys: {why}")
+                yield Finding("keyspace", name, f"keyspace {name} rejects {what} of {which} keys: {why}")
 
 
 def _led(account: Account) -> list[int]:
@@ -144,4 +146,4 @@ def _missing_copies(found: Survey) -> Iterator[Finding]:
     made_anew = Counter(taker for _, giver, taker in moves if giver is None or nodes[giver]["status"] == "gone")
     for taker, count in made_anew.items():
         name = str(nodes[taker]["name"])
-        yield Finding("copies", name, f"{name} is still to get {count} new copies of partitions")
+        yield Finding("copies", name, f"{name} has yet to receive {count} new partition replicas")

@@ -18,7 +18,7 @@ def waits_for(keyspace: Mapping[str, object], size: str) -> str:
 
 def if_fewer_answer(keyspace: Mapping[str, object]) -> str:
     """Describe the outcome of an operation that does not reach its quorum."""
-    return "refused" if keyspace["mode"] == "cp" or keyspace.get("availability") == "quorum" else "degraded"
+    return "rejected" if keyspace["mode"] == "cp" or keyspace.get("availability") == "quorum" else "degraded"
 
 
 def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
@@ -33,8 +33,8 @@ def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
         return "the last write in its data centre"
     if len(dcs) > 1 and all(_meet(_near(r, replicas, dc), _near(w, replicas, dc)) for dc in dcs):
         # This is not a guarantee, because remote replicas count in place of unreachable local ones.
-        return "mostly the last write in its data centre"
-    return "maybe old data"
+        return "usually the last write in its data centre"
+    return "possibly stale data"
 
 
 def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:

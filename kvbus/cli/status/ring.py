@@ -46,7 +46,7 @@ def ring(folder: FolderOption = None, connect: ConnectOption = None, output: Out
         say(line)
     for keyspace, count in groups.items():
         run = len(owners) // count
-        say(f"\n{keyspace} (CP): {count} Raft groups of {run} partitions each, with the replicas of the first of them")
+        say(f"\n{keyspace} (CP): {count} Raft groups of {run} partitions each, placed like their first partition")
 
 
 def moves(nodes: Sequence[NodeView], moving: Sequence[tuple[int, int | None, int]]) -> dict[tuple[str, str], int]:
@@ -57,7 +57,7 @@ def moves(nodes: Sequence[NodeView], moving: Sequence[tuple[int, int | None, int
 
 def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
     """Format the result of :func:`moves` for display."""
-    return [f"  {giver or 'new copies'} → {taker}: {count}" for (giver, taker), count in counts.items()]
+    return [f"  {giver or 'new replicas'} → {taker}: {count}" for (giver, taker), count in counts.items()]
 
 
 def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> list[dict[str, object]]:
@@ -118,7 +118,7 @@ def _draw(loads: Sequence[Mapping[str, object]]) -> None:
     told = [i for i, heading in enumerate(headings) if heading not in _ALIKE or len({row[i] for row in rows}) > 1]
     table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=_EXPLAINED)
     if any(_ROOM in row[-1] for row in rows):
-        say(f"\n{_ROOM} is room for more replicas, up to the most that a node is given")
+        say(f"\n{_ROOM} shows room for more replicas, up to the node's limit")
 
 
 def _row(load: Mapping[str, object], fullest: int) -> list[str]:

@@ -25,8 +25,8 @@ def inspect(
         list[Path],
         typer.Argument(metavar="FILE…", help="Log segments, tables, manifests or log bases.", show_default=False),
     ],
-    keys: Annotated[bool, typer.Option("--keys", help="Show every key too, and the bytes that stand at it.")] = False,
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Show at most so many rows of a kind.")] = DEFAULT_LIMIT,
+    keys: Annotated[bool, typer.Option("--keys", help="Also show each key and its stored bytes.")] = False,
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of rows per listing.")] = DEFAULT_LIMIT,
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -55,7 +55,7 @@ def _inspected(path: Path, engine: str, limit: int, keys: bool) -> Inspection:
     from kvbus.runtime.disk.os_disk import OsFolder
 
     if not path.is_file():
-        raise ConfigError(f"{path} is no file; name a log segment, table or manifest of a node's data_dir")
+        raise ConfigError(f"{path} is not a file; name a log segment, table or manifest in a node's data_dir")
     file = OsFolder(path.parent).open(path.name)
     try:
         return engine_tools(engine).inspect(file, path.name, limit=limit, keys=keys)

@@ -25,13 +25,14 @@ _POLL_SECONDS = 0.1
 _AT_ONCE = 16
 
 NodeArgument = Annotated[
-    str | None, typer.Argument(metavar="NODE", help="One node's name; all of them if not given.", show_default=False)
+    str | None, typer.Argument(metavar="NODE", help="A node's name. Defaults to all nodes.", show_default=False)
 ]
-WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until it is done.")]
+WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until the job has finished.")]
 PartitionOption = Annotated[
-    int | None, typer.Option("--partition", help="Compare only this one; kvbus get KEY --explain names a key's.")
+    int | None,
+    typer.Option("--partition", help="Repair only this partition. kvbus get KEY --explain shows a key's partition."),
 ]
-TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Wait at most so many seconds.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Maximum time to wait, in seconds.")]
 
 
 @dataclass(slots=True)
@@ -202,7 +203,7 @@ def _follow(
                 sleep(_POLL_SECONDS)
     except ClientError as error:
         progress.state = "lost"
-        progress.error = type(error)(f"{progress.node} does not answer any more: {error.message}")
+        progress.error = type(error)(f"{progress.node} stopped responding: {error.message}")
 
 
 def _draw(begun: Sequence[Progress]) -> None:
@@ -235,9 +236,9 @@ def _state_text(progress: Progress) -> str:
     after = f" after {progress.seconds:.1f} s" if progress.after is not None else ""
     trouble = f"; jobs that failed: {progress.failures}, see its log" if progress.failures else ""
     if progress.damaged_tables:
-        trouble += f"; damaged tables left as they are: {progress.damaged_tables}, see kvbus verify"
+        trouble += f"; corrupt tables skipped: {progress.damaged_tables}, see kvbus verify"
     if progress.unreached:
-        trouble += f"; not compared with {', '.join(progress.unreached)}, which cannot be reached from there"
+        trouble += f"; not compared with {', '.join(progress.unreached)}, which this node cannot reach"
     return f"{progress.state}{after}{trouble}"
 
 

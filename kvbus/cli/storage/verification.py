@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from kvbus.ports.engine_tools import FileReport
 
 _IDENTITY = "node.json"
-_FIX = "Start the node with an empty data directory, and the other nodes fill it; or restore a copy."
+_FIX = "Start the node with an empty data directory, so that it rebuilds from the other nodes, or restore a backup."
 _REPAIRS = (
-    "A node starts with damaged tables all the same, and repairs its copies of keys from the other replicas, each when "
-    "it is read or written."
+    "A node can also start with corrupt tables. It then repairs each affected key from the other replicas when "
+    "the key is read or written."
 )
 _ROCKS = "rocks"
 
@@ -33,7 +33,7 @@ _ROCKS = "rocks"
 def verify(
     data_dir: Annotated[
         Path,
-        typer.Argument(metavar="DATA_DIR", help="A stopped node's data_dir, or a copy of one.", show_default=False),
+        typer.Argument(metavar="DATA_DIR", help="A stopped node's data_dir, or a backup of one.", show_default=False),
     ],
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,
@@ -49,7 +49,7 @@ def verify(
             if output is Output.TABLE and report.state != "other":
                 _print_report(report)
         if all(report.state == "other" for report in reports) and _IDENTITY not in [each.name for each in reports]:
-            raise ConfigError(f"{data_dir} holds no log, table or manifest; name a node's data_dir")
+            raise ConfigError(f"{data_dir} contains no log, table or manifest; name a node's data_dir")
     damaged = any(report.state == "damaged" for report in reports)
     if output is Output.JSON:
         _print_object(data_dir, reports, not damaged)
@@ -65,7 +65,7 @@ def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]
     from kvbus.runtime.disk.os_disk import OsFolderAtRest
 
     if (data_dir / _ROCKS).is_dir():
-        raise ConfigError(f"{data_dir} holds a RocksDB database, which checks itself: with each read, and at a start")
+        raise ConfigError(f"{data_dir} contains a RocksDB database, which verifies itself at start-up and on each read")
     tools = engine_tools(engine)
     folder = OsFolderAtRest(data_dir)
     try:
@@ -89,7 +89,7 @@ def _print_sum(reports: list[FileReport]) -> None:
     size_bytes = sum(report.size_bytes for report in reports if report.state != "other")
     others = [report.name for report in reports if report.state == "other"]
     say(f"\n{', '.join(f'{count} {state}' for state, count in counts.items())}; {size_bytes:,} bytes")
-    for line in wrap(f"not the engine's: {', '.join(others)}", console().width) if others else ():
+    for line in wrap(f"not engine files: {', '.join(others)}", console().width) if others else ():
         say(line)
     if counts["damaged"]:
         # A node cannot start without its log, its manifest or any of its table files.

@@ -91,8 +91,8 @@ class Store:
                 problem = str(entry)
             elif not self._keeps_siblings(entry.keyspace, line) and len(entry.versions) > 1:
                 problem = (
-                    f"{readable(entry.key)} has {len(entry.versions)} siblings, and this keyspace keeps no siblings; "
-                    'leave the one that counts, as its "value"'
+                    f"{readable(entry.key)} has {len(entry.versions)} siblings, but this keyspace keeps no siblings; "
+                    'choose one of them as the "value"'
                 )
             else:
                 records.append((place, entry))
@@ -118,12 +118,12 @@ class Store:
         keyspace = named or self._only or DEFAULT_KEYSPACE
         if self._only not in (None, keyspace):
             raise ConfigError(
-                f"line {line} is for keyspace {keyspace!r}, and --ks names {self._only!r}; leave --ks out, and all go "
-                "where the file says"
+                f"line {line} is for keyspace {keyspace!r}, but --ks is {self._only!r}; omit --ks to use the "
+                "keyspaces in the file"
             )
         if keyspace not in self._keyspaces:
             raise UnknownKeyspace(
-                f"line {line} is for keyspace {keyspace!r}, and there are: {', '.join(sorted(self._keyspaces))}; "
+                f"line {line} is for keyspace {keyspace!r}, which is not one of: {', '.join(sorted(self._keyspaces))}; "
                 f"add it (kvbus keyspace add {shell_word(keyspace)}), and load the file again"
             )
         self._tally.keyspaces.add(keyspace)
@@ -208,7 +208,7 @@ def _is_unanswered(error: ClientError) -> bool:
 def _told(error: ClientError) -> str:
     if error.definite:
         return f"{error} ({error.code})"
-    return f"{_cause(error)}; it may be stored or not ({error.code}); load the file again"
+    return f"{_cause(error)}; it may or may not be stored ({error.code}); load the file again"
 
 
 def _cause(error: ClientError) -> str:

@@ -92,29 +92,34 @@ def rows(header: Header, columns: Columns, lines: Iterable[str]) -> Iterator[Ent
             yield number, error
         except csv.Error as error:
             if "end of data" in str(error):
-                yield number, BadRecord("a quote is opened here and never closed; close it, or get the whole file")
+                yield (
+                    number,
+                    BadRecord(
+                        "a quote is opened here and never closed; close it, or check whether the file is truncated"
+                    ),
+                )
             else:
-                yield number, BadRecord(f"no row of a table ({error}); a quote in a cell is written twice")
+                yield number, BadRecord(f"invalid CSV row ({error}); double any quote inside a cell")
 
 
 def _known_fields(header: Header, columns: Columns) -> list[str]:
     fields: list[str] = []
     for title, field in zip(header.titles, header.fields, strict=True):
         if field in fields and field in KNOWN:
-            raise ConfigError(f"the table has two columns for the {field}; rename one, or leave it out")
+            raise ConfigError(f"the table has two columns for the {field}; rename or remove one")
         if not field or field in KNOWN:
             fields.append(field)
         elif columns.skips_others:
             fields.append(_LEFT_OUT)
         else:
             raise ConfigError(
-                f"the table has a column {title.strip()!r}; the columns are key, value and, if need be, ttl_ms; "
-                "--key and --value name others, and --skip-others leaves out the rest"
+                f"the table has an unknown column {title.strip()!r}; expected key, value and optionally ttl_ms; "
+                "select other columns with --key and --value, or ignore the rest with --skip-others"
             )
     if not {"value", "value_b64", "siblings"} & set(fields):
-        wanted = "value; its first line is key,value" if columns.value is None else repr(columns.value)
+        wanted = "value (expected the header key,value)" if columns.value is None else repr(columns.value)
         named = ", ".join(title.strip() for title in header.titles)
-        raise ConfigError(f"the table has no column {wanted}, and --value names another one of: {named}")
+        raise ConfigError(f"the table has no column {wanted}; use --value to select one of: {named}")
     return fields
 
 
@@ -124,7 +129,7 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
         if field == _LEFT_OUT:
             continue
         if cell and not field:
-            raise BadRecord(f"{cell[:40]!r} stands under no column; quote a cell that has the separator in it")
+            raise BadRecord(f"{cell[:40]!r} has no column header; quote any cell that contains the separator")
         if cell or (cell is not None and field in ("key", "value")):
             found[field] = cell
     for field, others in _IN_PLACE_OF.items():
@@ -134,11 +139,11 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
         try:
             found["siblings"] = decoder.decode(str(found["siblings"]))
         except (ValueError, RecursionError) as error:
-            raise BadRecord("siblings are written as JSON") from error
+            raise BadRecord("siblings must be valid JSON") from error
     elif "value" not in found and "value_b64" not in found:
-        raise BadRecord("the row has no value; end it with the separator where the value is empty")
+        raise BadRecord("the row has no value; for an empty value, end the row with the separator")
     if _SHORTENED.fullmatch(key := str(found.get("key"))):
-        raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format its column as text there")
+        raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format that column as text")
     return record_of(found)
 
 

@@ -33,21 +33,22 @@ _GZIP_LEVEL = 6
 
 
 def dump(
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin so.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.")] = "",
     folder: FolderOption = None,
     connect: ConnectOption = None,
     ks: Annotated[
-        str | None, typer.Option("--ks", metavar="KEYSPACE", help="The keyspace.", show_default=DEFAULT_KEYSPACE)
+        str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE)
     ] = None,
     all_keyspaces: Annotated[
-        bool, typer.Option("--all-keyspaces", help="All in one dump; kvbus load puts each record into its own.")
+        bool,
+        typer.Option("--all-keyspaces", help="Export all keyspaces. kvbus load restores each record to its keyspace."),
     ] = False,
     output: Annotated[
         Path | None,
         typer.Option(
             "--output",
             metavar="FILE",
-            help="Write to this file, whole or not at all: .csv is a table, .gz compressed.",
+            help="Write to this file atomically. The suffix .csv selects CSV, and .gz compresses.",
         ),
     ] = None,
     cl: LevelOption = None,
@@ -59,7 +60,7 @@ def dump(
     The cluster keeps serving requests, and writes made during the dump may or may not be included.
     """
     if all_keyspaces and ks is not None:
-        raise typer.BadParameter("--ks names one keyspace, and --all-keyspaces takes all; leave one of them out")
+        raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
     with failures_shown(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
         begun, count, is_degraded = monotonic(), 0, False
         if not all_keyspaces:
@@ -81,11 +82,11 @@ def dump(
                 is_degraded |= entries.degraded
             names = ", ".join(keyspaces)
             if wanted and not count and not is_degraded:
-                complain(no_key_begins(wanted, names, "a file is named with --output, a keyspace with --ks"))
+                complain(no_key_begins(wanted, names, "use --output to name a file and --ks to select a keyspace"))
                 raise typer.Exit(EXIT_NOT_FOUND)
         complain(f"{count:,} keys of {names} written in {monotonic() - begun:.1f} s")
     if is_degraded:
-        complain("degraded: too few replicas answered for this to be surely complete")
+        complain("degraded: too few replicas answered, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)
 
 

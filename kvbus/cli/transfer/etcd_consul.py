@@ -35,7 +35,7 @@ def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRe
     if "modrevision" in fields and fields.keys() <= _ETCD_ENTRY:
         return iter([_etcd_entry(fields, note)])
     if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY:
-        note("the file is read as an export of Consul, whose values are in Base64")
+        note("reading the file as a Consul export with Base64 values")
         return iter([_consul_entry(fields)])
     return None
 
@@ -50,12 +50,14 @@ def _by_plain_names(found: object) -> _Fields:
 def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:
     entries = [_by_plain_names(entry) for entry in cast("list[object]", reply.get("kvs") or [])]
     if entries and not any("value" in entry for entry in entries):
-        yield BadRecord("no key here has a value, as with etcdctl get --keys-only; export without that")
+        yield BadRecord("no key here has a value, as with etcdctl get --keys-only; export without that option")
         return
     for entry in entries:
         yield _etcd_entry(entry, note)
     if reply.get("more") is True:
-        yield BadRecord(f"etcd had {reply.get('count')} keys, and {len(entries)} are here; export without --limit")
+        yield BadRecord(
+            f"etcd had {reply.get('count')} keys, but the file has only {len(entries)}; export without --limit"
+        )
 
 
 def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
@@ -66,7 +68,7 @@ def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
     except BadRecord as error:
         return error
     if entry.get("lease", "0") != "0":
-        note("the file does not say how long etcd's leases last: without --ttl-ms their keys are stored for good")
+        note("the file does not include the TTLs of etcd leases; without --ttl-ms, leased keys never expire")
     return Record(key, (Version(value, None),))
 
 

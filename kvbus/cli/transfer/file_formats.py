@@ -47,7 +47,7 @@ def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = l
         for number, record in _entries(lines, columns, note):
             yield number, record
     except (EOFError, OSError, UnicodeError, zlib.error) as error:
-        yield number + 1, BadRecord(f"the file is damaged from here on ({error})")
+        yield number + 1, BadRecord(f"the file is corrupt from this line on ({error})")
 
 
 def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
@@ -66,7 +66,7 @@ def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[En
     if told[0][0] not in "[{":
         return _table(lines, columns, note)
     if columns != _ANY_TABLE:
-        raise ConfigError("this is JSON, and --key, --value and --skip-others are for tables; leave them out")
+        raise ConfigError("the file is JSON, but --key, --value and --skip-others apply only to CSV; omit them")
     if told[0][0] == "[" or _is_spread(told):
         return _document("".join(text for _, text in lines), note)
     return _json_lines(lines, note)
@@ -113,8 +113,8 @@ def _document(text: str, note: Note) -> Iterator[Entry]:
         if not is_array and is_first and (pairs := _pairs(found)):
             if not is_alone:
                 raise ConfigError(
-                    f"line {number} begins an object that is no record, and more follows it; "
-                    'write {"key": "…", "value": …} for each, or a single object with a value for each key'
+                    f"line {number} begins an object that is not a record, and more data follows it; "
+                    'write {"key": "…", "value": …} for each record, or a single object that maps keys to values'
                 )
             yield from ((number, _pair(key, value)) for key, value in pairs)
             return
@@ -125,7 +125,7 @@ def _document(text: str, note: Note) -> Iterator[Entry]:
         except BadRecord as error:
             yield number, (_ambiguity(found) if is_alone and not is_array else None) or error
     if is_array and not text.rstrip().endswith("]"):
-        yield number, BadRecord("the array has no end; the file may have been cut off")
+        yield number, BadRecord("the array is not closed; the file may be truncated")
 
 
 def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
@@ -146,8 +146,8 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
     if columns.key is not None:
         raise ConfigError(f"no column is called {columns.key!r}; line {titles[0][0]} is: {titles[0][1].strip()[:100]}")
     raise ConfigError(
-        f"line {titles[0][0]} is neither JSON nor a table's header; write {_EXAMPLE} a line, "
-        "or a table whose first line is key,value; --key and --value name other columns"
+        f"line {titles[0][0]} is neither JSON nor a CSV header; write {_EXAMPLE} on each line, "
+        "or use CSV with the header key,value; --key and --value select other columns"
     )
 
 
@@ -178,7 +178,7 @@ def _ambiguity(found: object) -> BadRecord | None:
         return None
     return BadRecord(
         f"{fields[0]!r} may be a key or the field of a record, which has no field {others[0]!r}; "
-        f'write a line {{"key": "…", "value": …}} for each key, or leave {others[0]!r} out'
+        f'write a line {{"key": "…", "value": …}} for each key, or remove {others[0]!r}'
     )
 
 

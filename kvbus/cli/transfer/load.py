@@ -47,14 +47,16 @@ if TYPE_CHECKING:
 _CHUNK_RECORDS = 4096
 _TOLD = 10
 _INTERRUPTED = "interrupted"
-_TABLES = "Tables and texts"
+_TABLES = "CSV and text encoding"
 
 
 def _encoding(given: str | None) -> str | None:
     from kvbus.system.text_files import is_encoding
 
     if given is not None and not is_encoding(given):
-        raise typer.BadParameter(f"{given!r} is not known; write one such as windows-1252, windows-1250 or macintosh")
+        raise typer.BadParameter(
+            f"{given!r} is not a known encoding; use one such as windows-1252, windows-1250 or macintosh"
+        )
     return given
 
 
@@ -63,7 +65,7 @@ def load(
     folder: FolderOption = None,
     connect: ConnectOption = None,
     ks: Annotated[
-        str | None, typer.Option("--ks", metavar="KEYSPACE", help="The keyspace, where the file names none.")
+        str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace for records that do not name one.")
     ] = None,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -72,19 +74,19 @@ def load(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
     key: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The column of the keys.", rich_help_panel=_TABLES)
+        str | None, typer.Option(metavar="COLUMN", help="Column that holds the keys.", rich_help_panel=_TABLES)
     ] = None,
     value: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The column of the values.", rich_help_panel=_TABLES)
+        str | None, typer.Option(metavar="COLUMN", help="Column that holds the values.", rich_help_panel=_TABLES)
     ] = None,
     skip_others: Annotated[
-        bool, typer.Option("--skip-others", help="Leave out all other columns.", rich_help_panel=_TABLES)
+        bool, typer.Option("--skip-others", help="Ignore unknown columns.", rich_help_panel=_TABLES)
     ] = False,
     encoding: Annotated[
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Where it is not UTF-8 or UTF-16, such as windows-1252.",
+            help="Encoding of a file that is not UTF-8 or UTF-16, such as windows-1252.",
             callback=_encoding,
             rich_help_panel=_TABLES,
         ),
@@ -148,7 +150,7 @@ def _opened(file: str) -> Generator[BufferedReader]:
         with Path(file).open("rb") as source:
             yield source
     except OSError as error:
-        raise ConfigError(f"{file} cannot be read: {error.strerror}; name a file of records") from error
+        raise ConfigError(f"{file} cannot be read: {error.strerror}; specify a file of records") from error
 
 
 @contextmanager
@@ -183,11 +185,11 @@ def _tell(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
             }
         )
         return
-    say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,} a second")
+    say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
     if not (tally.loaded or tally.problems or tally.stopped):
         complain("kvbus: the file holds no records")
     if tally.degraded:
-        complain(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace aims at")
+        complain(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace's quorum")
     for problem in tally.problems[:_TOLD]:
         complain(f"kvbus: {problem}")
     if len(tally.problems) > _TOLD:

@@ -64,7 +64,9 @@ def record_of(given: Mapping[str, object]) -> Record:
         return Record(key, (_version(fields),), keyspace)
     siblings = fields["siblings"]
     if not isinstance(siblings, list) or not siblings or fields.keys() & _SIBLING:
-        raise BadRecord('siblings stand in place of the value: {"key": "…", "siblings": [{"value": …}, …]}')
+        raise BadRecord(
+            'siblings must be a non-empty list that replaces the value: {"key": "…", "siblings": [{"value": …}, …]}'
+        )
     return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace)
 
 
@@ -140,9 +142,9 @@ def _by_own_names(given: Mapping[str, object]) -> Mapping[str, object]:
     fields = {own_name(name): value for name, value in given.items()}
     for name in fields:
         if name not in KNOWN:
-            raise BadRecord(f"there is no field {name!r}; write {_EXAMPLE}, and ttl_ms where the value is to end")
+            raise BadRecord(f"there is no field {name!r}; write {_EXAMPLE}, and add ttl_ms if the value should expire")
     if len(fields) < len(given):
-        raise BadRecord("a field stands there twice")
+        raise BadRecord("a field appears twice")
     return fields
 
 
@@ -151,7 +153,7 @@ def _sibling(given: object) -> Version:
         fields = _by_own_names(cast("Mapping[str, object]", given))
         if fields.keys() <= _SIBLING:
             return _version(fields)
-    raise BadRecord("a sibling has a value and perhaps a ttl_ms")
+    raise BadRecord("a sibling must have a value and may have a ttl_ms")
 
 
 def _version(fields: Mapping[str, object]) -> Version:
@@ -163,7 +165,7 @@ def _data(fields: Mapping[str, object], name: str) -> bytes:
     """Return the key or value from the field ``name``, or decode it from the field ``name_b64``."""
     encoded = fields.get(f"{name}_b64")
     if (name in fields) == (encoded is not None):
-        raise BadRecord(f"{name} and {name}_b64 exclude each other" if name in fields else f"write {_EXAMPLE}")
+        raise BadRecord(f"{name} and {name}_b64 cannot be combined" if name in fields else f"write {_EXAMPLE}")
     if name in fields:
         return key_of(fields[name]) if name == "key" else value_of(fields[name])
     data = bytes_of(encoded, f"{name}_b64")
@@ -213,8 +215,8 @@ def utf8(text: str) -> bytes:
             around = text[max(error.start - _SHOWN, 0) : error.start + _SHOWN]
             shown = around.encode(errors="surrogateescape").decode("windows-1252", "replace").strip()
             raise BadRecord(
-                f"byte 0x{half - 0xDC00:x} is no text in the file's encoding; if {shown!r} is right, load it with "
-                "--encoding windows-1252, else with another one, or save it as UTF-8"
+                f"byte 0x{half - 0xDC00:x} is invalid in the file's encoding; if {shown!r} looks right, use "
+                "--encoding windows-1252; otherwise try another encoding, or save the file as UTF-8"
             ) from error
         raise BadRecord("half of a surrogate pair cannot be stored as UTF-8") from error
 
@@ -223,7 +225,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
         names = [name for name, _ in pairs]
-        raise BadRecord(f"{next(name for name in names if names.count(name) > 1)!r} stands there twice")
+        raise BadRecord(f"{next(name for name in names if names.count(name) > 1)!r} appears twice")
     return fields
 
 

@@ -21,14 +21,14 @@ def init(
         str,
         typer.Option(
             metavar="NAME=ADDRESS,…",
-            help="Each machine's name and address; with data centres: NAME@DC=ADDRESS.",
+            help="Name and address of each machine. Use NAME@DC=ADDRESS to set a data centre.",
             show_default=False,
         ),
     ],
     folder: Annotated[
-        Path, typer.Option("--dir", help="Gets the files; its name is the cluster's.", show_default=False)
+        Path, typer.Option("--dir", help="Output directory. Its name becomes the cluster's name.", show_default=False)
     ],
-    insecure: Annotated[bool, typer.Option("--insecure", help="Without keys: plain text, for everybody.")] = False,
+    insecure: Annotated[bool, typer.Option("--insecure", help="Disable encryption and authentication.")] = False,
 ) -> None:
     """Generate the files for a multi-machine cluster and print the deployment steps.
 
@@ -52,14 +52,14 @@ def _say_steps(folder: Path, made: Plan) -> None:
     own = f"{_THERE}/*.toml {_THERE}/*.key" if made.has_keys else f"{_THERE}/{CONFIG_FILE}"
     key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.has_keys else ""
     clients = [*made.asked, *(machine.client for machine in made.machines)]
-    say(f"{where} has a folder for each machine. There, as root, with kvbus in /opt/kvbus:")
+    say(f"{where} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
     say(f"  useradd --system kvbus; install -d {_THERE}")
-    say("From here:")
+    say("On this machine:")
     for machine in made.machines:
         say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_THERE}/")
     say("On each machine:")
     say(f"  chown kvbus {own}")
     say(f"  systemctl enable --now {_THERE}/{UNIT_FILE}")
-    say("From here:")
+    say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")

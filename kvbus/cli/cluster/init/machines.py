@@ -67,16 +67,16 @@ def machines(text: str) -> list[Machine]:
     """
     found = [_machine(entry.strip()) for entry in text.split(",") if entry.strip()]
     if not found:
-        raise ConfigError(f"--members names no machine; write --members {_EXAMPLE}")
+        raise ConfigError(f"--members lists no machines; write --members {_EXAMPLE}")
     for what, values in (("name", [each.name for each in found]), ("address", [each.host for each in found])):
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
-            raise ConfigError(f"--members has {twice} twice; give each machine its own {what}")
+            raise ConfigError(f"--members lists {twice} twice; give each machine its own {what}")
     here = [each for each in found if _is_loopback(each.host)]
     if here and len(here) < len(found):
         host, name = here[0].host, here[0].name
         raise ConfigError(
-            f"--members: {host} is each machine itself; write the address at which the others reach {name}"
+            f"--members: {host} is a loopback address; use the address at which the other machines reach {name}"
         )
     check_places(found)
     return found
@@ -89,16 +89,24 @@ def _machine(entry: str) -> Machine:
         raise ConfigError(f"--members: {entry!r} has no address; write NAME=ADDRESS, such as {_EXAMPLE}")
     for each in (name, dc) if at else (name,):
         if _NAME.fullmatch(each) is None:
-            raise ConfigError(f"--members: {each!r} in {entry!r} is no name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+            raise ConfigError(
+                f"--members: {each!r} in {entry!r} is not a valid name; use 1 to 64 characters from A-Z a-z 0-9 _ . -"
+            )
     address = _ip(host)
     if address is None and _HOST.fullmatch(host) is None:
         ports = f"{CLIENT_PORT} to {HTTP_PORT}"
-        raise ConfigError(f"--members: {host!r} is no address; write it alone, as all nodes take the ports {ports}")
+        raise ConfigError(
+            f"--members: {host!r} is not a valid address; omit the port, because all nodes use ports {ports}"
+        )
     # A host name never ends in a number, so this is a mistyped IP address.
     if address is None and host.rpartition(".")[2].isdigit():
-        raise ConfigError(f"--members: {host!r} is no address; write one such as 10.0.0.1, or a name")
+        raise ConfigError(
+            f"--members: {host!r} is not a valid address; use an IP address such as 10.0.0.1, or a host name"
+        )
     if address is not None and ip_address(address).is_unspecified:
-        raise ConfigError(f"--members: {host} is no machine's address; write the one at which the others reach {name}")
+        raise ConfigError(
+            f"--members: {host} is a wildcard address; use the address at which the other machines reach {name}"
+        )
     return Machine(name, f"[{address}]" if address and ":" in address else address or host, dc)
 
 
@@ -123,4 +131,4 @@ def check_places(found: Sequence[Machine]) -> None:
     """
     lost = [each.name for each in found if not each.dc]
     if lost and any(each.dc for each in found):
-        raise ConfigError(f"--members: {lost[0]} has no data centre, and others have; write {lost[0]}@DC=ADDRESS")
+        raise ConfigError(f"--members: {lost[0]} has no data centre, but other machines do; write {lost[0]}@DC=ADDRESS")

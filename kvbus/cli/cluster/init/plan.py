@@ -53,12 +53,16 @@ class Plan:
         makes_keys = self.has_keys and not self.asked
         names = [machine.name for machine in self.machines]
         if KEYS in names:
-            raise ConfigError(f"--members: the folder {KEYS} is for the keys; choose another name")
+            raise ConfigError(
+                f"--members: the name {KEYS} is reserved for the credentials directory; choose another name"
+            )
         for name in [*names, KEYS] if makes_keys else names:
             if (folder / name).exists():
-                raise ConfigError(f"{folder / name} is there already; move it away, or choose another --dir")
+                raise ConfigError(f"{folder / name} already exists; move it, or choose another --dir")
         if self.has_keys and self.asked and not (folder / KEYS / CLUSTER_FILE).exists():
-            raise ConfigError(f"{folder / KEYS} has no {CLUSTER_FILE}; put the cluster's keys back there")
+            raise ConfigError(
+                f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
+            )
         is_new = not folder.exists()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
@@ -96,7 +100,9 @@ def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
     if not configs:
         return Plan(machines, _first(cluster_name(folder.absolute()), machines, insecure=insecure))
     if insecure:
-        raise ConfigError(f"{folder} has the files of a cluster, which new nodes join as it is; leave out --insecure")
+        raise ConfigError(
+            f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
+        )
     return _joining(configs, machines)
 
 
@@ -129,7 +135,7 @@ def _joining(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Ma
     new = {machine.client: machine for machine in machines}
     for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
         if owner not in names and (same := new.get(clients.get(owner, ""))):
-            raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own")
+            raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own address")
     # A new machine may reuse the address of a member that was force-removed.
     asked = [client for name, client in clients.items() if name not in names and client not in new]
     shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}

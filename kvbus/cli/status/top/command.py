@@ -69,7 +69,7 @@ class Watch:
             with _q_pressed() as ended, Live(console=screen, screen=True, auto_refresh=False) as live:
                 while not ended.is_set():
                     self._follow()
-                    live.update(Group(self._picture(), Text("\nq ends this", "dim")), refresh=True)
+                    live.update(Group(self._picture(), Text("\nPress q to quit", "dim")), refresh=True)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(ended.wait(), _EVERY_SECONDS)
         finally:

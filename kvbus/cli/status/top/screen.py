@@ -64,7 +64,7 @@ def _state(node: NodeView, told: Figures) -> tuple[str, str]:
         return "no answer", _BAD
     if node.status == "suspect":
         return node.status, _BUSY
-    return ("filling", _BUSY) if told.stats.get("ap_filling") else (node.status, _GOOD)
+    return ("rebuilding", _BUSY) if told.stats.get("ap_filling") else (node.status, _GOOD)
 
 
 def _cells(told: Figures, is_witness: bool) -> list[str]:
@@ -95,13 +95,13 @@ def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[Re
         if said := absence(node, bool(mine.stats)):
             notes.append(Text(f"{said}.", _BAD))
         if (disk := disk_share(mine.stats)) >= _FULL:
-            notes.append(Text(f"{node.name} uses {disk:.0%} of the disk that it can have.", _BUSY))
+            notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
         keepers = {name: count for name, told in figures.items() if (count := told.stats.get(hints, 0))}
         if keepers:
             waiting = f"Up to {sum(keepers.values()):,} keys wait for {node.name}"
             notes.append(Text(f"{waiting}; {names(list(keepers))} will send them when it is back.", _BUSY))
         if mine.stats.get("ap_filling"):
-            notes.append(Text(f"{node.name} has a new data directory, which the other owners of its keys fill.", _BUSY))
+            notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
         if mine.had("ap_filling") or (mine.stats and any(told.had(hints) for told in figures.values())):
             repaired.append(node.name)
     sent = {name: count for name, told in figures.items() if [name] != repaired and (count := told.grown(_SENT))}
