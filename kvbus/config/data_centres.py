@@ -43,7 +43,7 @@ class Sites:
         witnesses: list[str] = []
         for dc, count in counts.items():
             if _NAME.fullmatch(dc) is None:
-                raise ConfigError(f"{dc!r} is no name of a data centre; use A-Z a-z 0-9 _ . -")
+                raise ConfigError(f"{dc!r} is not a valid data centre name; use A-Z a-z 0-9 _ . -")
             if count != WITNESS and (type(count) is not int or count < 1):
                 raise ConfigError(f"{dc}: {count!r} is neither a number of nodes nor {WITNESS!r}")
             names = [f"n{len(dcs) + 1 + number}" for number in range(1 if count == WITNESS else cast("int", count))]
@@ -51,7 +51,7 @@ class Sites:
             witnesses += names if count == WITNESS else []
         replicas = {dc: min(_MOST_COPIES, count) for dc, count in counts.items() if isinstance(count, int)}
         if not replicas:
-            raise ConfigError("somebody must hold the data: name a data centre with nodes")
+            raise ConfigError("all nodes are witnesses; add a data centre with nodes that store data")
         return cls(dcs, frozenset(witnesses), replicas)
 
     @classmethod
@@ -65,7 +65,7 @@ class Sites:
         for part in text.split(","):
             dc, _, count = (each.strip() for each in part.partition("="))
             if dc in counts:
-                raise ConfigError(f"{dc!r} stands there twice; give each data centre one number")
+                raise ConfigError(f"{dc!r} appears twice; give each data centre one number")
             counts[dc] = int(count) if count.isdecimal() else count
         return cls.of(counts)
 

@@ -53,10 +53,12 @@ class _Checker:
         settings = self._settings
         if settings.cluster.join is not None and settings.cluster.initial_members is not None:
             raise self._origin.error(
-                ("cluster", "join"), "a node that joins learns of the members; leave initial_members out"
+                ("cluster", "join"), "a joining node gets the members from the cluster; remove initial_members"
             )
         if settings.cluster.rejoin and not settings.cluster.join:
-            raise self._origin.error(("cluster", "rejoin"), "the node needs members to ask; set [cluster] join as well")
+            raise self._origin.error(
+                ("cluster", "rejoin"), "the node needs members to contact; set [cluster] join as well"
+            )
         for address in settings.cluster.join or ():
             self._address(("cluster", "join"), address)
         listen = self._listen()
@@ -104,15 +106,15 @@ class _Checker:
             host, port = self._address(("listen", key), address)
             if (host, port) in taken:
                 raise self._origin.error(
-                    ("listen", key), f"{address!r} is {taken[host, port]}'s too; give each its port"
+                    ("listen", key), f"{address!r} is also used for {taken[host, port]}; use a different port for each"
                 )
             taken[host, port] = key
             security = self._settings.security
             if not _is_loopback(host) and not (security.keys or security.insecure):
                 raise self._origin.error(
                     ("listen", key),
-                    f"{address!r} is open to other machines in plain text; listen on 127.0.0.1, make keys "
-                    "(kvbus keygen) and name their folder in [security] keys, or say [security] insecure = true",
+                    f"{address!r} is open to other machines in plain text; listen on 127.0.0.1, create credentials "
+                    "(kvbus keygen) and set [security] keys to their directory, or set [security] insecure = true",
                 )
         return Listen(**given)
 
@@ -134,7 +136,9 @@ class _Checker:
                 if key != "name":
                     self._address(location, value)
                 if value in seen:
-                    raise self._origin.error(location, f"{value!r} stands there twice; give each member its own")
+                    raise self._origin.error(
+                        location, f"{value!r} appears twice; use a different value for each member"
+                    )
                 seen[value] = None
         mine = next((entry for entry in entries if entry.name == node.name), None)
         if mine is None:
@@ -157,7 +161,7 @@ class _Checker:
             return f"tcp://{f'[{host}]' if ':' in host else host}:{address.rpartition(':')[2]}"
         if self._settings.cluster.join is not None and is_wildcard(address):
             raise self._origin.error(
-                ("listen", key), f"{address!r} is no address that others can reach; name one in [node] host"
+                ("listen", key), f"{address!r} is not an address that other nodes can reach; set [node] host"
             )
         return address
 
@@ -165,7 +169,9 @@ class _Checker:
         cluster = self._settings.cluster
         members = tuple(member for member in members if not member.witness)
         if not members:
-            raise self._origin.error(("cluster", "initial_members"), "all are witnesses; somebody must hold the data")
+            raise self._origin.error(
+                ("cluster", "initial_members"), "all members are witnesses; add one that stores data"
+            )
         if isinstance(cluster.replicas, dict):
             places = sorted({member.dc for member in members})
             if cluster.join is not None:
@@ -173,7 +179,7 @@ class _Checker:
                 return cluster.replicas
             for dc in cluster.replicas:
                 if dc not in places:
-                    problem = f"no member lies in {dc!r}, only in {', '.join(places)}; correct one or the other"
+                    problem = f"no member is in {dc!r}, only in {', '.join(places)}; correct this or the members' dc"
                     raise self._origin.error(("cluster", "replicas"), problem)
         try:
             load_bounds(members, partitions=cluster.partitions, replicas=cluster.replicas)
@@ -186,7 +192,7 @@ class _Checker:
         """Return the preferred data centre for leaders. A joining node cannot validate it against the members yet."""
         wanted, places = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
         if wanted is not None and wanted not in places and self._settings.cluster.join is None:
-            problem = f"no member lies in {wanted!r}, only in {', '.join(places)}; correct one or the other"
+            problem = f"no member is in {wanted!r}, only in {', '.join(places)}; correct this or the members' dc"
             raise self._origin.error(("cluster", "leader_dc"), problem)
         return wanted or ""
 
@@ -196,7 +202,7 @@ class _Checker:
         if groups is None:
             return None
         if groups < 1 or groups & (groups - 1):
-            problem = f"{groups} groups cannot share the partitions evenly; take a power of two, such as 8"
+            problem = f"{groups} groups cannot share the partitions evenly; use a power of two, such as 8"
             raise self._origin.error(("cluster", "raft_groups"), problem)
         return groups if groups < self._settings.cluster.partitions else None
 
@@ -209,9 +215,7 @@ class _Checker:
             self._check_fit(name, section)
             for key, size in (("r", section.r), ("w", section.w)):
                 if isinstance(size, int) and size > asked:
-                    problem = (
-                        f"{size} of N = {asked} replicas cannot answer; take 1 to {asked}, or raise [cluster] replicas"
-                    )
+                    problem = f"a quorum of {size} exceeds N = {asked}; use 1 to {asked}, or raise [cluster] replicas"
                     raise self._origin.error(("keyspaces", name, key), problem)
             twin = numbers.setdefault(space_of(name), name)
             if twin != name:
@@ -231,7 +235,7 @@ class _Checker:
     def _check_fit(self, name: str, section: KeyspaceSection) -> None:
         for key in NOT_IN_CP:
             if section.mode == "cp" and key in section.model_fields_set:
-                problem = "a majority answers each read and write in mode cp, and there are no siblings; leave it out"
+                problem = "mode cp always uses a majority quorum and has no siblings; remove this setting"
                 raise self._origin.error(("keyspaces", name, key), problem)
 
     def _engine(self) -> str:
@@ -255,7 +259,7 @@ class _Checker:
         match = _ADDRESS.fullmatch(address)
         port = int(match["port"]) if match else 0
         if match is None or (match["scheme"] or "") != scheme or not 1 <= port <= 65_535:
-            raise self._origin.error(location, f"{address!r} is no address; write {scheme}host:port")
+            raise self._origin.error(location, f"{address!r} is not a valid address; write {scheme}host:port")
         return match["host"].strip("[]"), port
 
 

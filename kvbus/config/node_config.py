@@ -82,7 +82,7 @@ class NodeConfig:
         if document.named(self.name) is None:
             raise ConfigError(
                 f"{self.name} has left cluster {self.cluster}; to use it again, give it an empty data directory and "
-                'name members to ask: [cluster] join = ["tcp://HOST:PORT"]'
+                'list members to contact: [cluster] join = ["tcp://HOST:PORT"]'
             )
         return replace(
             self,

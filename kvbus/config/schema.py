@@ -124,7 +124,7 @@ class StorageSection(Section):
 
 def _none_or_enough(bytes_s: ByteSize) -> ByteSize:
     if 0 < bytes_s < _LEAST_REPAIR_BYTES_S:
-        raise ValueError('should be "64KiB" or more, or 0 for no bound')
+        raise ValueError('should be "64KiB" or more, or 0 for no limit')
     return bytes_s
 
 
@@ -333,11 +333,11 @@ def _problem(kind: str, message: str, location: Location, given: object) -> str:
         fix = f"did you mean {close[0]}?" if close else f"known here: {', '.join(known)}"
         return f"unknown {'section' if len(location) == 1 else 'key'} {name}; {fix}"
     if kind == "string_pattern_mismatch":
-        return f"{given!r} is no name; use 1 to 64 of A-Z a-z 0-9 _ . -"
+        return f"{given!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"
     if kind == "model_type":
         return f"{given!r} is wrong: it should be a table of settings"
     if kind == "byte_size":
-        return f"{given!r} is no size; write a number and a unit, such as 256MiB"
+        return f"{given!r} is not a valid size; write a number and a unit, such as 256MiB"
     if kind == "literal_error" and name in ("r", "w"):
         message = message.replace(" be ", " be a number, written without quotes, or ", 1)
     reason = message.removeprefix("Input").removeprefix("String").removeprefix("Value error,")

@@ -28,8 +28,8 @@ def address_warnings(config: NodeConfig) -> list[str]:
     me = next(member for member in config.members if member.name == config.name)
     pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PURPOSES]
     return [
-        f"{me.name} listens at [listen] {key} = {listens!r}, and initial_members sends others to {told!r}; "
-        "make them equal, unless that is forwarded here"
+        f"{me.name} listens at [listen] {key} = {listens!r}, but initial_members advertises {told!r}; "
+        "make them equal, unless that address is forwarded to this node"
         for key, listens, told in pairs
         if not is_wildcard(told) and _differ(listens, told)
     ]
@@ -39,8 +39,8 @@ def _unusable_addresses(config: NodeConfig) -> list[str]:
     """Warn about wildcard addresses in ``initial_members``. They are harmless in a single-node cluster."""
     addresses = [(member.name, key, str(getattr(member, key))) for member in config.members for key in _PURPOSES]
     return [
-        f"initial_members sends others to {address!r} for {name}'s {key} port, where one can only listen; "
-        "write an address at which they reach it"
+        f"initial_members advertises the wildcard address {address!r} for {name}'s {key} port; "
+        "use an address that other nodes can reach"
         for name, key, address in addresses
         if len(config.members) > 1 and is_wildcard(address)
     ]
@@ -69,8 +69,8 @@ def _replicas(config: NodeConfig) -> list[str]:
     if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):
         return []
     return [
-        f"[cluster] replicas asks for {asked} copies of each key, and there are members for {there}; "
-        "add members, or ask for fewer"
+        f"[cluster] replicas asks for {asked} replicas of each key, but the members can hold only {there}; "
+        "add members, or lower the replication factor"
     ]
 
 
@@ -80,7 +80,7 @@ def _empty_sites(config: NodeConfig) -> list[str]:
         return []
     empty = sorted({member.dc for member in config.members if not member.witness} - config.replicas.keys())
     return [
-        f"[cluster] replicas names no copies for {dc}: members there hold no data; add {dc} to it, if they are to"
+        f"[cluster] replicas has no entry for {dc}, so members there hold no data; add {dc} if they should"
         for dc in empty
     ]
 
@@ -94,8 +94,8 @@ def _lost_sites(config: NodeConfig) -> list[str]:
     needed = sorted(dc for dc, share in votes.items() if 2 * share >= votes.total())
     if not needed:
         return []
-    way_out = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can decide"
+    way_out = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can break the tie"
     return [
         f"without {' or without '.join(needed)} no majority is left for the CP keyspace{'s' * (len(named) > 1)} "
-        f"{', '.join(named)}: reads and writes there are refused until it is back{way_out}"
+        f"{', '.join(named)}: reads and writes there are rejected until the data centre recovers{way_out}"
     ]

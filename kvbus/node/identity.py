@@ -134,7 +134,7 @@ class IdentityFile:
             # A process that was killed during the first start may have left the temporary file behind.
             if any(name != _PATH + ".tmp" for name in self._disk.list()):
                 raise ConfigError(
-                    f"{self._path_shown} has files but no {_PATH}; put that back, "
+                    f"{self._path_shown} has files but no {_PATH}; restore that file, "
                     "or give the node its own data directory or an empty one"
                 ) from None
             identity = self._minted(cluster, name, layout, wall_ms)
@@ -149,8 +149,8 @@ class IdentityFile:
             )
         if identity.layout != layout:
             raise ConfigError(
-                f"{self._path_shown} was made for {identity.layout}, not for {layout}; restore [cluster] "
-                "initial_members, partitions, replicas and raft_groups (leave out what was not given): they "
+                f"{self._path_shown} was created for {identity.layout}, not for {layout}; restore [cluster] "
+                "initial_members, partitions, replicas and raft_groups (omit any that were not set): they "
                 "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
             )
         started = replace(identity, incarnation=identity.incarnation + 1)
@@ -216,8 +216,8 @@ class IdentityFile:
         elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
         if not 0 < elapsed < 1 << _INCARNATION_BITS:
             raise ConfigError(
-                f"this machine's clock is {elapsed // 4} minutes past 2025-01-01T00:00Z; set it right and start again: "
-                "a data directory that is new, or was copied here, counts its version numbers from there"
+                f"this machine's clock is {elapsed // 4} minutes past 2025-01-01T00:00Z; correct it and start again: "
+                "a new or copied data directory derives its version numbers from the clock"
             )
         return elapsed
 

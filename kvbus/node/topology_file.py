@@ -63,7 +63,7 @@ class TopologyFile:
             )
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             shown = f"{self._path_shown}/{_PATH}"
-            raise CorruptionError(f"not readable ({error}); put back a copy of another node's", shown, 0) from error
+            raise CorruptionError(f"not readable ({error}); copy the file from another node", shown, 0) from error
         return self._kept.document if self._kept.document.epoch > 1 else None
 
     @property

@@ -138,7 +138,7 @@ class Intake:
             with suppress(CborError, ClientError):
                 request_id = request_fields.request_id(decode_map(body))
         error = Overloaded(
-            "too many requests wait at this node; send it fewer at a time, or ask another one",
+            "too many requests are queued at this node; send fewer at a time, or use another node",
             details={"retry_after_ms": RETRY_AFTER_MS},
         )
         self._refuse(origin, request_id, "?", error)
@@ -256,7 +256,7 @@ class Intake:
             raise BadRequest("cursor must be the bytes of an earlier reply")
         with_values, with_ttl = (request_fields.flag(fields, name) for name in ("with_values", "with_ttl"))
         if with_ttl and not with_values:
-            raise BadRequest("with_ttl is for a scan with_values; ask for both")
+            raise BadRequest("with_ttl requires with_values in a scan; set both")
         call = Call(origin, request_id, "scan", "scan", 1, False)
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
         self._scans.append(ScanRequest(call, name, options, prefix, limit, cursor, with_values, with_ttl))
@@ -314,7 +314,7 @@ class Intake:
                 f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
             )
         if KIND_OF[op] not in keyspace.operations:
-            instead = ": both sides of a cut network would count; use a CP keyspace" if op == "incr" else ""
+            instead = ": concurrent increments would conflict; use a CP keyspace" if op == "incr" else ""
             raise Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}{instead}")
         return keyspace
 
@@ -328,7 +328,7 @@ def _take_off_deadline(fields: dict[str, object], waited_ms: int) -> None:
     asked_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms
     if waited_ms >= asked_ms * DEADLINE_SHARE:
         raise Overloaded(
-            f"it waited {waited_ms} ms for its turn and its deadline is {asked_ms} ms; send fewer at a time",
+            f"the request was queued for {waited_ms} ms and its deadline is {asked_ms} ms; send fewer at a time",
             details={"retry_after_ms": RETRY_AFTER_MS},
         )
     fields["deadline_ms"] = asked_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS

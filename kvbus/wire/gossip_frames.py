@@ -43,7 +43,7 @@ class DigestCodec:
             PeerProtocolError: The frame is corrupt, has another version or belongs to another cluster.
         """
         if len(frame) < _HEAD.size + _CHECKSUM.size:
-            raise PeerProtocolError(f"a frame of {len(frame)} bytes is no digest")
+            raise PeerProtocolError(f"a frame of {len(frame)} bytes is too short for a digest")
         version, zero, sender, count, mark = _HEAD.unpack_from(frame)
         if version != GOSSIP_VERSION or zero:
             raise PeerProtocolError(f"a digest of version {version}; this node knows {GOSSIP_VERSION}")
@@ -52,11 +52,11 @@ class DigestCodec:
         if len(frame) != end + _CHECKSUM.size:
             raise PeerProtocolError(f"a digest of {count} members cannot have {len(frame)} bytes")
         if crc32(frame[:end]) != _CHECKSUM.unpack_from(frame, end)[0]:
-            raise PeerProtocolError("a digest is damaged")
+            raise PeerProtocolError("a digest is corrupt")
         if mark != self._mark:
             raise PeerProtocolError("a digest of another cluster, or of one with other members or keyspaces")
         heartbeats = cast("list[Heartbeat]", list(_HEARTBEAT.iter_unpack(frame[_HEAD.size : middle])))
         suspected = int.from_bytes(frame[middle:end], "little")
         if sender >= count or heartbeats[sender] == UNHEARD or suspected >> count or suspected >> sender & 1:
-            raise PeerProtocolError("a digest names a member that is not there, or its sender as silent")
+            raise PeerProtocolError("a digest names an unknown member or reports its own sender as silent")
         return Digest(NodeIndex(sender), heartbeats, suspected)

@@ -116,14 +116,14 @@ class Handshake:
             return Refusal(f"this is {own.name}, not {hello.to}; correct the address of {hello.to}")
         if hello.epoch > self._epoch and not self._is_member(hello.name):
             return Refusal(
-                f"{hello.name} has joined under a topology that {own.name} has yet to hear of; if no member that it "
-                f"knows is left, start {own.name} with an empty data directory and [cluster] join"
+                f"{hello.name} joined in a topology that {own.name} has not received yet; if none of its known "
+                f"members remain, start {own.name} with an empty data directory and [cluster] join"
             )
         if hello.name not in self._members or hello.name == own.name:
-            return Refusal(f"{hello.name!r} is no other member of this cluster; correct [cluster] initial_members")
+            return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")
         if not self._is_member(hello.name):
             return Refusal(
-                f"{hello.name} is no member any more; let it join anew with an empty data directory",
+                f"{hello.name} is no longer a member; let it join again with an empty data directory",
                 fences=True,
                 has_left=True,
             )
@@ -144,7 +144,7 @@ class Handshake:
             # If only one of the two members has a new data directory, the other one still has its known id. After a
             # membership change, both may have new directories, and one of them may be a copy from before the change.
             return Refusal(
-                f"{hello.name} is of another cluster that is called {own.cluster!r} as well; stop one of the two, or "
+                f"{hello.name} belongs to another cluster that is also named {own.cluster!r}; stop one cluster, or "
                 "correct the member addresses"
             )
         if known is not None and known.node_id != hello.node_id and known.incarnation >= hello.incarnation:
@@ -152,12 +152,12 @@ class Handshake:
                 seconds = (known.incarnation - hello.incarnation + 1) * INCARNATION_SECONDS
                 return Refusal(
                     f"{hello.name} has a new data directory too soon after its last start; start it again in "
-                    f"{seconds} s, so that no version number is given twice",
+                    f"{seconds} s, so that no version number is reused",
                     fences=True,
                 )
             return Refusal(
-                f"{hello.name} was started with another data directory since; start it with an empty one, which is "
-                "filled by the other nodes, or with a copy of this one",
+                f"{hello.name} was started with another data directory since; start it with an empty one, which the "
+                "other nodes will rebuild, or with a copy of this one",
                 fences=True,
             )
         if known is not None and known.incarnation > hello.incarnation:

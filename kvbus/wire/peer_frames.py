@@ -54,10 +54,10 @@ def unpack_head(frame: bytes) -> Head:
         PeerProtocolError: The frame is shorter than a header, or its reserved bytes are not zero.
     """
     if len(frame) < HEAD_BYTES:
-        raise PeerProtocolError(f"a frame of {len(frame)} bytes has no head")
+        raise PeerProtocolError(f"a frame of {len(frame)} bytes is shorter than a header")
     kind, flags, reserved, space, batch, epoch = _HEAD.unpack_from(frame)
     if reserved:
-        raise PeerProtocolError("the reserved bytes of a frame's head must be zero")
+        raise PeerProtocolError("the reserved bytes of a frame's header must be zero")
     return Head(kind, flags, space, batch, epoch)
 
 

@@ -70,11 +70,11 @@ def unpack_message(data: bytes) -> Message:
             terms = unpack_from(f"<{count}Q", data, begin)
             entries, end = unpack_full_column(data, begin + 8 * count)
             if len(entries) != count or end != len(data):
-                raise PeerProtocolError("an append has one term for each entry, and nothing after them")
+                raise PeerProtocolError("an append must have one term per entry and no trailing bytes")
             return Append(term, previous_index, previous_term, terms, tuple(entries), commit)
         kind, form = _FIXED[data[0]]
         if len(data) != 1 + form.size:
-            raise PeerProtocolError(f"a Raft message of {len(data)} bytes")
+            raise PeerProtocolError(f"invalid Raft message length: {len(data)} bytes")
         return kind._make(form.unpack_from(data, 1))
     except (struct_error, ColumnError, LookupError) as error:
         raise PeerProtocolError(f"not a Raft message: {error}") from error
@@ -92,7 +92,7 @@ def unpack_beats(data: bytes) -> list[tuple[int, Heartbeat]]:
         PeerProtocolError: The length is not a multiple of the size of a heartbeat.
     """
     if len(data) % _BEAT.size:
-        raise PeerProtocolError(f"{len(data)} bytes of heartbeats")
+        raise PeerProtocolError(f"invalid length of heartbeats: {len(data)} bytes")
     return [(group, Heartbeat(*rest)) for group, *rest in _BEAT.iter_unpack(data)]
 
 
@@ -108,5 +108,5 @@ def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatAnswer]]:
         PeerProtocolError: The length is not a multiple of the size of a response.
     """
     if len(data) % _BEAT_ANSWER.size:
-        raise PeerProtocolError(f"{len(data)} bytes of answers to heartbeats")
+        raise PeerProtocolError(f"invalid length of heartbeat responses: {len(data)} bytes")
     return [(group, HeartbeatAnswer(*rest)) for group, *rest in _BEAT_ANSWER.iter_unpack(data)]

@@ -161,7 +161,7 @@ def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
     if partitions is not None and (
         type(partitions) is not list or {*map(type, cast("list[object]", partitions))} != {int}
     ):
-        raise BadRequest("partitions must be an array of their numbers")
+        raise BadRequest("partitions must be an array of partition numbers")
 
 
 def contexts(found: object, count: int) -> list[bytes | None]:

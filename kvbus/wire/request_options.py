@@ -95,7 +95,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
-                raise Unsupported(f"{op} has no {name} in keyspaces of mode {keyspace.mode}; send it without")
+                raise Unsupported(f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field")
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
     if plain and "with_ttl" not in fields:

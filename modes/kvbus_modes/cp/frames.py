@@ -93,11 +93,11 @@ def read_forward(payload: bytes) -> Asked:
     """
     items = _decoded(payload)
     if [*map(type, items)] != _FORWARD_TYPES:
-        raise PeerProtocolError("a FORWARD has a kind, numbers, three columns and a flag")
+        raise PeerProtocolError("a FORWARD must have a kind, numbers, three columns and a flag")
     asked = Asked._make(items)
     is_sound = {*map(type, asked.keys)} == _BYTES and {*map(type, [*asked.values, *asked.expected])} <= _OPTIONAL_BYTES
     if not is_sound or not len(asked.keys) == len(asked.values) == len(asked.expected):
-        raise PeerProtocolError("a FORWARD has three columns of one length")
+        raise PeerProtocolError("a FORWARD must have three columns of equal length")
     return asked
 
 
@@ -140,7 +140,7 @@ def _answer(item: object) -> Answer:
         revision, values = cast("tuple[int, list[bytes]]", found)
         if {*map(type, values)} <= {bytes}:
             return revision, values
-    raise PeerProtocolError("a FORWARD_ANSWER has a revision and values, or an error, for each operation")
+    raise PeerProtocolError("a FORWARD_ANSWER must have a revision and values, or an error, for each operation")
 
 
 def _decoded(payload: bytes) -> list[object]:
@@ -148,7 +148,7 @@ def _decoded(payload: bytes) -> list[object]:
     try:
         found = decode_map(payload).get("_")
     except CborError as error:
-        raise PeerProtocolError(f"not the payload of a forwarded request: {error}") from error
+        raise PeerProtocolError(f"invalid payload of a forwarded request: {error}") from error
     if type(found) is not list:
-        raise PeerProtocolError("the payload of a forwarded request is a list")
+        raise PeerProtocolError("the payload of a forwarded request must be a list")
     return cast("list[object]", found)

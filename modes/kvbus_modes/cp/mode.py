@@ -249,7 +249,7 @@ class CpMode(Mode):
             self._replicas.moving.taking.take(peer, head.space, frame[HEAD_BYTES:], now, out)
             self._replicas.chores_at = min(self._replicas.chores_at, self._replicas.moving.taking.due_at())
         else:
-            raise PeerProtocolError(f"no CP frame has kind {head.kind:#x}")
+            raise PeerProtocolError(f"unknown CP frame kind {head.kind:#x}")
 
     def _serve_forward(self, peer: NodeIndex, head: Head, asked: Asked, now: float, out: Effects) -> None:
         if not self._forwards.accept(peer, head.batch):

@@ -151,7 +151,7 @@ class Snapshots:
         """
         sending = self._sending
         if len(payload) != _PLACE.size:
-            raise PeerProtocolError(f"an answer of {len(payload)} bytes to a part of a snapshot")
+            raise PeerProtocolError(f"invalid SNAPSHOT_ANSWER length: {len(payload)} bytes")
         if sending is None or (peer, number) != (sending.peer, sending.group.number):
             return
         place = Place(*_PLACE.unpack(payload))
@@ -176,7 +176,7 @@ class Snapshots:
         out.send_peer(sending.peer, head + payload)
 
     def _end(self, now: float, rest: float = _PATIENCE) -> None:
-        assert self._sending is not None, "there is one to end"
+        assert self._sending is not None, "a snapshot is being sent"
         self._sending.close()
         self._sending, self._rest_until = None, now + rest
 
@@ -192,7 +192,7 @@ class Snapshots:
         place, index_term, is_last, keys, records = read_part(payload)
         heads = tuple(self.heads(number))
         if not all(key.startswith(heads) for key in keys):
-            raise PeerProtocolError(f"a snapshot of group {number} has keys that are not in it")
+            raise PeerProtocolError(f"a snapshot of group {number} contains keys of another group")
         if group is None or place.term != group.log.term or group.leader != peer:
             return
         if _has_all(group, place, index_term):
@@ -311,7 +311,7 @@ def read_part(payload: bytes) -> tuple[Place, int, bool, list[bytes], list[bytes
         keys, end = unpack_full_column(payload, _PLACE.size + _REST.size)
         records, end = unpack_full_column(payload, end)
     except (struct_error, ColumnError) as error:
-        raise PeerProtocolError(f"not a part of a snapshot: {error}") from error
+        raise PeerProtocolError(f"invalid snapshot part: {error}") from error
     if len(keys) != len(records) or end != len(payload):
-        raise PeerProtocolError("a part of a snapshot has one record for each key, and nothing after them")
+        raise PeerProtocolError("a snapshot part must have one record per key and no trailing bytes")
     return place, index_term, is_last, keys, records

@@ -55,7 +55,7 @@ def read_ask(payload: bytes) -> Ask:
         PeerProtocolError: The payload has the wrong length.
     """
     if len(payload) != _ASK.size:
-        raise PeerProtocolError(f"a CARRY of {len(payload)} bytes")
+        raise PeerProtocolError(f"invalid CARRY length: {len(payload)} bytes")
     return Ask(*_ASK.unpack(payload))
 
 
@@ -72,7 +72,7 @@ def read_entries(payload: bytes) -> Entries:
         terms.frombytes(payload[begin : begin + 8 * count])
         entries, end = unpack_full_column(payload, begin + 8 * count)
     except (struct_error, ColumnError, ValueError) as error:
-        raise PeerProtocolError(f"no entries of a replica that is carried: {error}") from error
+        raise PeerProtocolError(f"invalid entries in a CARRIED: {error}") from error
     if not len(entries) == len(terms) == count or end != len(payload):
-        raise PeerProtocolError("a CARRIED has a term for each entry, and nothing after them")
+        raise PeerProtocolError("a CARRIED must have one term per entry and no trailing bytes")
     return Entries(previous, commit, term, vote, flags, list(terms), entries)

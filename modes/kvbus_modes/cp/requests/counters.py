@@ -125,8 +125,10 @@ def _receipts(key: bytes, once: bytes, time_ms: int) -> list[bytes]:
 
 def _sum(number: bytes, by: bytes) -> bytes | ClientError:
     if not _INTEGER.fullmatch(number):
-        return BadRequest("the key's value is no integer, so nothing can be added to it; delete it or use another key")
+        return BadRequest(
+            "the key's value is not an integer, so it cannot be incremented; delete it or use another key"
+        )
     total = int(number) + int(by)
     if not _LEAST <= total <= _MOST:
-        return BadRequest(f"the sum {total} has no room in 64 bits")
+        return BadRequest(f"the sum {total} does not fit in 64 bits")
     return b"%d" % total

@@ -119,9 +119,7 @@ class Requests:
             elif request.answers is not None:
                 request.phase, request.retry_at, request.answers = Phase.WAITING, now, None
             else:
-                message = (
-                    "another node took the lead before the write was agreed on, and nothing was written; try again"
-                )
+                message = "the leader changed before the write was committed, and nothing was written; try again"
                 self._fail(request, NoQuorum(message), now, out)
 
     def read(self, request: Request, now: float, output: Output, out: Effects) -> None:

@@ -126,7 +126,7 @@ class LocalReads:
             return
         told = _numbers(payload)
         if len(told) != 1 + 2 * len(gets.groups):
-            raise PeerProtocolError(f"a READ_INDEX_ANSWER does not tell of {len(gets.groups)} groups")
+            raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(gets.groups)} requested groups")
         del self.asked[head.batch]
         if head.epoch == self._topology.epoch:
             gets.indexes = list(map(self._read_index, gets.groups, told[1::2], told[2::2]))
@@ -217,5 +217,5 @@ def _standing(group: Group | None) -> tuple[int, int]:
 
 def _numbers(payload: bytes) -> tuple[int, ...]:
     if len(payload) % 8:
-        raise PeerProtocolError(f"{len(payload)} bytes are no row of u64")
+        raise PeerProtocolError(f"a payload of {len(payload)} bytes is not an array of u64")
     return unpack(f"<{len(payload) // 8}Q", payload)

@@ -71,7 +71,7 @@ class Scans:
         except struct_error as error:
             raise BadRequest("cursor must be the bytes of an earlier reply") from error
         if partition >= self._partitions:
-            raise BadRequest("cursor is not one of this cluster's")
+            raise BadRequest("cursor does not belong to this cluster")
         self._go_on(Page(request, keyspace, now, [], [], []), Place(partition, cursor[2:]), now, out)
 
     def _go_on(self, page: Page, place: Place, now: float, out: Effects) -> None:
