@@ -59,4 +59,6 @@ class Withdrawn(Grant):
             Unauthorized: The operation is not ``hello``.
         """
         if op != "hello":
-            raise Unauthorized("this client's key was withdrawn; ask for a new one", details={"cause": WITHDRAWN})
+            raise Unauthorized(
+                "this client's credentials were withdrawn; request new ones", details={"cause": WITHDRAWN}
+            )

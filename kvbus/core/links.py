@@ -145,7 +145,7 @@ class Links:
 
     def left(self) -> None:
         """Record that this node has left the cluster. It rejects all clients from now on."""
-        self.rejected_reason, self._has_left = "it is no member of the cluster any more", True
+        self.rejected_reason, self._has_left = "it is no longer a member of the cluster", True
 
     def reachable(self) -> int:
         """Return a bit mask of the nodes that frames can be sent to. It always includes this node."""

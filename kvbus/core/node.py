@@ -312,8 +312,8 @@ class Node:
     def _refuse(self, tick: Tick, out: Effects) -> None:
         reason = "the node is stopping" if self.stopping else "the node is leaving the cluster"
         if self.links.rejected_reason:
-            reason = f"no other node has taken this one in ({self.links.rejected_reason})"
-        error = ShuttingDown(f"{reason}; ask another one")
+            reason = f"no other member has accepted this node ({self.links.rejected_reason})"
+        error = ShuttingDown(f"{reason}; try another node")
         for columns in tick.requests:
             _refuse_columns(columns, error, out)
         for scan in tick.scans:
@@ -410,7 +410,7 @@ class Node:
         if keyspace is None:
             raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(self.keyspaces)}")
         if not self._tells_digests:
-            raise Unsupported("reading all copies is for test clusters; set [faults] enabled = true")
+            raise Unsupported("reading all replicas is only allowed in test clusters; set [faults] enabled = true")
         try:
             found = copy_digests(self.engine, self.topology, self.identity.me, keyspace)
         except CorruptionError as error:

@@ -89,7 +89,7 @@ class Requirement(NamedTuple):
         if not alive:
             required = self.needed if self.demanded else 1
             return NoQuorum(
-                "no owner of this data can be reached; ask again when one is back",
+                "no owner of this data can be reached; retry when one is available",
                 details={"required": required, "alive": 0},
             )
         if not self.demanded or self.met_by(alive):
@@ -98,9 +98,13 @@ class Requirement(NamedTuple):
             reachable = (alive & mask).bit_count()
             if reachable < count:
                 there = mask.bit_count()
-                fix = "demand fewer or bring the others back" if count <= there else f"there are {there}, demand fewer"
+                fix = (
+                    "lower the quorum or restore the others"
+                    if count <= there
+                    else f"only {there} exist, so lower the quorum"
+                )
                 return NoQuorum(
-                    f"{count} replicas demanded, {reachable} can be reached from this node; {fix}",
+                    f"{count} replicas are required, but {reachable} can be reached from this node; {fix}",
                     details={"required": count, "alive": reachable},
                 )
         return None
@@ -178,7 +182,7 @@ def requirement(
     """
     if level is not None:
         if asked is not None or primaries is not None:
-            raise BadRequest("cl stands instead of r, w, pr and pw; send one or the other")
+            raise BadRequest("cl cannot be combined with r, w, pr or pw; send one or the other")
         return Requirement(level_clauses(level, replicas, local_dc), True)
     if asked is None and primaries is None:
         return Requirement(target_clauses(default, replicas, local_dc), defaults_demanded)

@@ -48,15 +48,15 @@ class Rule:
 
     def __post_init__(self) -> None:
         if self.kind not in (PARTITION, *KINDS):
-            raise ConfigError(f"no fault is called {self.kind!r}; there are: {', '.join(KINDS)}")
+            raise ConfigError(f"unknown fault {self.kind!r}; choose one of: {', '.join(KINDS)}")
         if not 0.0 < self.chance <= 1.0:
             raise ConfigError("chance must be a number above 0 and at most 1, such as 0.3")
         if self.chance != 1.0 and self.kind not in ("drop", "duplicate"):
-            raise ConfigError(f"{self.kind} has no chance; leave it out")
+            raise ConfigError(f"{self.kind} takes no chance parameter; omit it")
         if not (0 <= self.ms <= MAX_MS and 0 <= self.jitter_ms <= MAX_MS):
             raise ConfigError(f"ms and jitter_ms must be from 0 to {MAX_MS}")
         if self.kind != "delay" and (self.ms or self.jitter_ms):
-            raise ConfigError(f"{self.kind} has no ms and no jitter_ms; leave them out")
+            raise ConfigError(f"{self.kind} takes no ms or jitter_ms parameter; omit them")
         if self.kind == "delay" and not (self.ms or self.jitter_ms):
             raise ConfigError("delay needs ms, jitter_ms or both")
 

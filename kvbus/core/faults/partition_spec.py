@@ -46,7 +46,7 @@ def parted_ways(text: str, names: Sequence[str]) -> list[Way]:
         and not any(sender in side and receiver in side for side in sides)
     ]
     if not ways:
-        raise ConfigError(f"{text!r} parts nobody from anybody; {_HOW}")
+        raise ConfigError(f"{text!r} does not separate any nodes; {_HOW}")
     return ways
 
 
@@ -58,7 +58,7 @@ def directed_ways(text: str, names: Sequence[str]) -> list[Way]:
     """
     parts = text.split("->")
     if len(parts) != 2:
-        raise ConfigError(f"{text!r} is no direction; {_HOW}")
+        raise ConfigError(f"{text!r} is not a valid direction; {_HOW}")
     senders, receivers = ([*names] if part.strip() == "*" else _members(part, names) for part in parts)
     ways = [(sender, receiver) for sender in senders for receiver in receivers if sender != receiver]
     if not ways:

@@ -68,7 +68,7 @@ class HeldOperations:
             return True
         if len(self._fresh) + len(self._since) >= self._most:
             raise Overloaded(
-                "too many operations wait for earlier ones on the same keys; await some before sending more",
+                "too many operations are waiting for earlier ones on the same keys; await some before sending more",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
         return False
@@ -150,7 +150,7 @@ class HeldOperations:
         assert call.order is not None
         call.order.withdraw(part.keys[0], part)
         error = Overloaded(
-            "an earlier operation on the same key had no answer before this one's time was over; nothing was done",
+            "the operation waited too long for an earlier one on the same key; nothing was done, so it can be retried",
             details={"retry_after_ms": _RETRY_AFTER_MS},
         )
         # Every slot must get the error. The last one completes the call unless it has other operations pending.

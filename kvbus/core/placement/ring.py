@@ -34,7 +34,7 @@ def partition_shift(partitions: int) -> int:
         ValueError: ``partitions`` is not a power of two from 1 to 65536.
     """
     if not 1 <= partitions <= MAX_PARTITIONS or partitions & (partitions - 1):
-        raise ValueError(f"partitions = {partitions}: take a power of two from 1 to {MAX_PARTITIONS}, such as 64")
+        raise ValueError(f"partitions = {partitions}: use a power of two from 1 to {MAX_PARTITIONS}, such as 64")
     return HASH_BITS - (partitions.bit_length() - 1)
 
 

@@ -78,7 +78,7 @@ def place(
     groups = _groups(members, partitions, replicas)
     if previous is not None and len(previous) != partitions:
         raise ValueError(
-            f"the previous table has {len(previous)} partitions, not {partitions}: their number is fixed for life"
+            f"the previous table has {len(previous)} partitions, not {partitions}: their number cannot be changed"
         )
     names = [name for group in groups for name in group.names]
     number = {name: index for index, name in enumerate(names)}
@@ -132,14 +132,14 @@ def _groups(members: Sequence[PlacedNode], partitions: int, replicas: int | Mapp
     for member in ordered:
         if not 0 < member.weight < inf:
             raise ValueError(
-                f"weight = {member.weight} of {member.name!r}: take a positive number, 1.0 for a usual node"
+                f"weight = {member.weight} of {member.name!r}: use a positive number, 1.0 for a typical node"
             )
     if isinstance(replicas, int):
         wanted = [(ordered, replicas)]
     else:
         wanted = [([member for member in ordered if member.dc == dc], replicas[dc]) for dc in sorted(replicas)]
     if any(count < 1 for _, count in wanted):
-        raise ValueError(f"replicas = {replicas}: take at least 1; leave out a data centre that is to hold nothing")
+        raise ValueError(f"replicas = {replicas}: use at least 1, and omit data centres that should hold no replicas")
     groups = [_group(mine, partitions, count) for mine, count in wanted if mine]
     if not groups:
         raise ValueError("no member may hold a replica: name a data centre in replicas that has members")

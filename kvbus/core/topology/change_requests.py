@@ -92,11 +92,11 @@ class Wishes:
         if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
             raise BadRequest(f"this is cluster {self._cluster!r}, not {cluster[:64]!r}; correct [cluster] name or join")
         if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
-            fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "leave leader_dc out"
-            raise BadRequest(f"it would hand leaderships to other nodes than the members do; {fix}")
+            fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "omit leader_dc"
+            raise BadRequest(f"the node's leader_dc differs from that of the members; {fix}")
         if fields.get("keyspaces", self._modes) != self._modes:
             sections = ", ".join(f'[keyspaces.{name}] mode = "{mode}"' for name, mode in self._modes.items())
-            raise BadRequest(f"the members' files have other keyspaces; write these and no others: {sections}")
+            raise BadRequest(f"the members are configured with different keyspaces; use exactly these: {sections}")
 
     def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
         if missing := [feature for feature in document.features if feature not in features]:
@@ -108,7 +108,7 @@ class Wishes:
             known = document.entries[node]
             addresses = [(each.client, each.peer, each.gossip) for each in (known.member, member)]
             if known.voter != voter or addresses[0] != addresses[1]:
-                raise BadRequest(f"{member.name!r} is a member that is running; give the new node another name")
+                raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
         return changes.joined(document, member, voter)
 
     def _open(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
@@ -117,14 +117,16 @@ class Wishes:
         known = keyspaces.get(name)
         mode = _one_of(_MODES, fields, "mode", "ap" if known is None else known.mode)
         if known is not None and known.mode != mode:
-            raise BadRequest(f"{name} has mode {known.mode} for good; copy its data with kvbus dump and load")
+            raise BadRequest(
+                f"{name} has mode {known.mode}, which is permanent; copy its data with kvbus dump and load"
+            )
         if _NAME.fullmatch(name) is None:
-            raise BadRequest(f"{name[:64]!r} is no name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+            raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
         base = known or Keyspace(name=name, mode=mode)
         if twin := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
             raise BadRequest(f"{name} has the same hash as {twin.name}; choose another name")
         if mode == "cp" and (wrong := [key for key in ("r", "w", "availability", "conflicts") if key in fields]):
-            raise BadRequest(f"a majority answers in mode cp, and there are no siblings; leave out {', '.join(wrong)}")
+            raise BadRequest(f"mode cp always uses a majority and has no siblings; omit {', '.join(wrong)}")
         keyspace = Keyspace(
             name=name,
             mode=mode,

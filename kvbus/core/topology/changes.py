@@ -49,7 +49,7 @@ def joined(document: Document, member: Member, voter: str) -> Document:
         entries = document.with_entry(node, replace(entry, member=member, voter=voter))
         if (member.dc, member.rack) == (entry.member.dc, entry.member.rack):
             return replace(document.next(), entries=entries)
-        cause, fix = f"with {member.name} in {member.dc!r}", f'take [node] dc = "{entry.member.dc}"'
+        cause, fix = f"with {member.name} in {member.dc!r}", f'set [node] dc = "{entry.member.dc}"'
         return _with_all_copies(document, _towards(document, entries), cause, fix)
     _refuse_empty_place(document, member)
     return _towards(document, (*document.entries, Entry(member=member, voter=voter)))
@@ -102,7 +102,7 @@ def _lost(document: Document, node: NodeIndex) -> Document:
     member = document.entries[node].member
     _refuse_witness(member)
     if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
-        raise BadRequest(f"{member.name} has the only copy of some keys; start it again, or make a new cluster")
+        raise BadRequest(f"{member.name} has the only replica of some keys; restart it, or create a new cluster")
     after = _towards(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
     for other in document.living():
         if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
@@ -255,13 +255,15 @@ def _member(document: Document, name: str) -> NodeIndex:
 
 def _refuse_empty_place(document: Document, member: Member) -> None:
     if isinstance(document.replicas, Mapping) and member.dc not in document.replicas and not member.witness:
-        raise BadRequest(f"no copies go to {member.dc!r}; take for [node] dc one of {', '.join(document.replicas)}")
+        raise BadRequest(
+            f"no replicas are placed in {member.dc!r}; set [node] dc to one of {', '.join(document.replicas)}"
+        )
 
 
 def _with_all_copies(document: Document, after: Document, cause: str, fix: str) -> Document:
     if len(after.goal[0]) < len(document.goal[0]):
         raise BadRequest(
-            f"{cause} there would be {len(after.goal[0])} copies of each key instead of {len(document.goal[0])}; {fix}"
+            f"{cause} each key would have {len(after.goal[0])} replicas instead of {len(document.goal[0])}; {fix}"
         )
     return after
 
@@ -269,7 +271,7 @@ def _with_all_copies(document: Document, after: Document, cause: str, fix: str) 
 def _refuse_witness(member: Member) -> None:
     if member.witness:
         raise BadRequest(
-            f"{member.name} is a witness, whose vote CP keyspaces count for good; to replace its machine, start a node "
+            f"{member.name} is a witness, a permanent voter in CP keyspaces; to replace its machine, start a node "
             "of the same name with [cluster] join"
         )
 
@@ -286,7 +288,7 @@ def _goal(document: Document, entries: Sequence[Entry]) -> Rows:
         if not (entry.is_gone or entry.is_leaving or entry.member.witness)
     }
     if not staying:
-        raise BadRequest("it is the only member; to give the cluster up, stop the node and delete its data directory")
+        raise BadRequest("it is the only member; to delete the cluster, stop the node and delete its data directory")
     before = tuple(tuple(entries[node].member.name for node in row) for row in document.goal)
     members = [entries[node].member for node in staying.values()]
     table = place_grouped(

@@ -34,8 +34,8 @@ class Move(NamedTuple):
     """A replica move in progress.
 
     Attributes:
-        taker: The target node, which owns the replica but does not have all its data yet.
-        giver: The source node, or None if there is none.
+        target: The target node, which owns the replica but does not have all its data yet.
+        source: The source node, or None if there is none.
         epoch: The epoch in which the target became the owner.
     """
 
@@ -196,9 +196,9 @@ def decode_document(data: bytes) -> Document:
         fields = cast("dict[str, object]", json.loads(data))
         check = fields.pop("check", None)
         if fields["format"] not in (FORMAT, FORMAT_WITH_FEATURES):
-            raise ValueError(f"a topology document of format {fields['format']}; upgrade kvbus")
+            raise ValueError(f"the topology document has the unsupported format {fields['format']}; upgrade kvbus")
         if check != _check(fields):
-            raise ValueError("the check fails")
+            raise ValueError("the checksum does not match")
         features = tuple(cast("list[str]", fields.get("features", [])))
         if unknown := [name for name in features if name not in FEATURES]:
             raise ValueError(f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus")
@@ -230,7 +230,7 @@ def decode_document(data: bytes) -> Document:
             features=features,
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"no topology document: {error!r}") from error
+        raise ValueError(f"invalid topology document: {error!r}") from error
 
 
 def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:

@@ -201,7 +201,7 @@ def _refusal(document: Document, doubtful: int, reachable: int) -> ClientError:
     voters = mask_of(document.voters())
     if (alive := (voters & reachable).bit_count()) < (required := majority(voters)):
         absent = names(voters & ~reachable)
-        message = f"a change of the members needs a majority, and {absent} cannot be reached; nothing was changed"
+        message = f"a membership change needs a majority, and {absent} cannot be reached; nothing was changed"
         return NoQuorum(message, details={"required": required, "alive": alive})
     return BadRequest(
         f"the remaining members may lack acknowledged writes, because the replicas on {names(doubtful)} are not known "

@@ -122,7 +122,7 @@ class Paxos:
             while self._own:
                 self._take(self._me, self._own.popleft(), now, send)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise PeerProtocolError(f"no message about the topology: {error!r}") from error
+            raise PeerProtocolError(f"invalid topology message: {error!r}") from error
 
     def learn(self, document: Document) -> None:
         """Adopt a decided document if it is newer, and try to write it to disk."""
@@ -266,13 +266,13 @@ class Paxos:
         if document.epoch == 1:
             needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
             if len(silent) > 1 and 2 * len(silent) >= len(document.voters()):
-                fix = " (too many to give up: start or upgrade them, with empty data directories if theirs are lost)"
+                fix = " (too many to force-remove: start or upgrade them, with empty data directories if necessary)"
             elif len(silent) > 1:
-                fix = f" (start or upgrade them, or give them up together: kvbus leave {','.join(silent)} --lost)"
+                fix = f" (start or upgrade them, or force-remove them together: kvbus leave {','.join(silent)} --lost)"
         causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not unable else []
         if unable:
             causes.append(f"{', '.join(unable)} could not write topology.json (free disk space there)")
-        told = f"a change of the members needs {needed}, and {' and '.join(causes)}"
+        told = f"a membership change needs {needed}, and {' and '.join(causes)}"
         if change is self._proposed_for:
             return RequestTimeout(f"{told}; it may still take place", details={"cause": "no majority"})
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}

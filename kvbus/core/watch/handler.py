@@ -32,8 +32,8 @@ from kvbus.errors import (
 from kvbus.ports.engine import Engine
 
 WATCH = "watch"
-_MOVED = "some of these partitions have no copy here; ask for the topology, and an owner"
-_NO_LEADER = "this node knows no leader of some partitions, and may not hear of changes; ask another one"
+_MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
+_NO_LEADER = "this node knows no leader for some partitions and may miss changes; try another node"
 _PAGE_KEYS = 1000
 _LOOK_SECONDS = 2.0
 """The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
@@ -93,7 +93,7 @@ class Watches:
         if WATCH not in self._operations[keyspace.mode]:
             raise Unsupported(f"keyspaces of mode {keyspace.mode} cannot be watched")
         if lacks_data:
-            raise NoQuorum("this node lacks data that it should have, and is being filled; ask another one")
+            raise NoQuorum("this node's replicas are incomplete and are being rebuilt; try another node")
         partitions = self._partitions(keyspace, fields.get("partitions"))
         prefix = cast("bytes", fields.get("prefix", b""))
         self._changes.switch(True)
@@ -156,9 +156,9 @@ class Watches:
     def _refusal(self, is_stopping: bool) -> ClientError | None:
         """Return an error if this node may miss changes, and None otherwise."""
         if is_stopping:
-            return ShuttingDown("the node is stopping, or the others do not take it in; ask another one")
+            return ShuttingDown("the node is stopping or has not been accepted by the other members; try another node")
         if self._engine.read_only:
-            return ReadOnly("the node's disk is full, so it does not get what is written; ask another one")
+            return ReadOnly("the node's disk is full, so it does not receive writes; try another node")
         return None
 
     def _fail_moved(self, out: Effects) -> None:
@@ -206,7 +206,7 @@ class Watches:
         here = self._here(keyspace)
         wanted = here if asked is None else {*cast("list[int]", asked)}
         if not wanted:
-            raise StaleEpoch("no partition has a copy here; ask another node")
+            raise StaleEpoch("this node holds no replicas; try another node")
         if not wanted <= here:
             raise StaleEpoch(_MOVED)
         if partition_mask(wanted) & self._leaderless(keyspace):
