@@ -1,4 +1,4 @@
-"""CRC32C: the one place that touches google-crc32c, whose functions have no annotations.
+"""CRC32C checksums. This is the only module that calls google-crc32c, which has no type annotations.
 
 Source: RFC 3720, appendix B.4.
 """
@@ -11,4 +11,7 @@ from typing import cast
 import google_crc32c
 
 extend = cast("Callable[[int, bytes], int]", google_crc32c.extend)  # pyright: ignore[reportUnknownMemberType]
-"""Return the CRC32C of ``a + b`` from that of ``a`` and the bytes ``b`` (no views); that of nothing is 0."""
+"""Return the CRC32C of ``a + b``, given the CRC32C of ``a`` and the bytes ``b``.
+
+``b`` must not be a memoryview. The CRC32C of empty input is 0.
+"""

@@ -1,4 +1,4 @@
-"""Tell a lack of free space, which an engine survives read-only, from a failing disk, which it does not."""
+"""Detection of a full disk. A full disk makes an engine read-only, whereas any other disk error stops it."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ _PROBE_BYTES = 1 << 20
 
 
 def is_lack_of_space(error: OSError) -> bool:
-    """Say whether ``error`` means that there is no free space for more bytes, or no more files may be open."""
+    """Return whether ``error`` means that disk space or file descriptors are exhausted."""
     return error.errno in _FULL or error.errno in _NO_FILES
 
 
 def fix_of(error: OSError) -> str:
-    """Return what a client is told to do whose write there is no free space for."""
+    """Return the error message for a client whose write was rejected because of ``error``."""
     if error.errno == EFBIG:
         return _TOO_LARGE_MESSAGE
     return _NO_FILES_MESSAGE if error.errno in _NO_FILES else _FULL_MESSAGE
 
 
 def has_space(disk: Disk) -> bool:
-    """Write a little to see whether the disk has free space.
+    """Write a small probe file to check whether the disk has free space.
 
     Raises:
-        OSError: it is failing.
+        OSError: The disk failed.
     """
     try:
         file = disk.create(_PROBE_NAME)

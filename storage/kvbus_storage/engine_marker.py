@@ -1,4 +1,7 @@
-"""Which engine's data lie in a directory: another engine would not see them and give the node for empty."""
+"""Checks that a data directory does not belong to another storage engine.
+
+An engine cannot see another engine's data, so without these checks the node would appear to be empty.
+"""
 
 from __future__ import annotations
 
@@ -12,31 +15,19 @@ _ROCKS_ROOT = "CURRENT"
 
 
 def refuse_rocks(disk: Disk) -> None:
-    """Refuse a directory in which RocksDB keeps data.
-
-    Raises:
-        ConfigError: it does.
-    """
+    """Raise ``ConfigError`` if the directory contains a RocksDB database."""
     if _ROCKS_ROOT in disk.list(ROCKS_FOLDER):
         raise ConfigError('the data directory has a RocksDB database: it needs [storage] engine = "rocks"')
 
 
 def refuse_tables(disk: Disk) -> None:
-    """Refuse a directory that holds tables.
-
-    Raises:
-        ConfigError: it does.
-    """
+    """Raise ``ConfigError`` if the directory contains the manifest of the LSM engine."""
     if any(manifest_number(name) is not None for name in disk.list()):
         raise ConfigError('the data directory has tables: they need [storage] engine = "lsm"')
 
 
 def refuse_log(disk: Disk) -> None:
-    """Refuse a directory that holds a commit log or tables.
-
-    Raises:
-        ConfigError: it does.
-    """
+    """Raise ``ConfigError`` if the directory contains a commit log or the manifest of the LSM engine."""
     refuse_tables(disk)
     if any(segment_number(name) is not None for name in disk.list()):
         raise ConfigError('the data directory has a commit log: it needs [storage] engine = "lsm" or "memory"')

@@ -1,9 +1,9 @@
-"""How far an engine's writes are, whether it takes calls and writes, and what it says where it does not.
+"""The write state of an engine: its log sequence numbers (LSNs), and whether it is running, read-only or stopped.
 
 ::
 
     running ──no free space──▶ read-only ──free space again──▶ running
-       └────any other disk error──▶ stopped, for good
+       └────any other disk error──▶ stopped permanently
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _STALLED = (
 
 
 class StopOnError:
-    """See :meth:`EngineState.stopping_on_error`; a generator would cost a commit several times as much."""
+    """The context manager behind :meth:`EngineState.stopping_on_error`.
+
+    It is a class because a generator-based context manager would add several times as much overhead to each commit.
+    """
 
     __slots__ = ("_engine",)
 
@@ -35,18 +38,18 @@ class StopOnError:
         self._engine = engine
 
     def __enter__(self) -> None:
-        """Begin."""
+        """Do nothing on entry."""
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop the engine where there is such an error, which goes on."""
+        """Stop the engine if the block raised ``OSError``. The exception propagates."""
         if isinstance(error, OSError):
             self._engine.stop(error)
 
 
 class EngineState:
-    """What the write sides of all engines share; ``running`` is False once one is closed or has stopped."""
+    """The write state that all engines share. ``running`` is False after the engine is closed or has stopped."""
 
     __slots__ = (
         "_clock",
@@ -70,13 +73,13 @@ class EngineState:
     )
 
     applied_lsn: Lsn
-    """The newest batch that reads can see."""
+    """The LSN of the newest batch that is visible to reads."""
     last_lsn: Lsn
-    """The newest batch that is written."""
+    """The LSN of the newest batch that has been written to the log."""
     synced_lsn: Lsn
-    """The newest batch that a power cut leaves, whatever the durability setting promises."""
+    """The LSN of the newest batch that survives a power failure, regardless of the durability setting."""
     recovered_lsn: Lsn
-    """The newest batch that the start has found."""
+    """The LSN of the newest batch that recovery found."""
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class EngineState:
         self.applied_lsn = self.last_lsn = self.synced_lsn = self.recovered_lsn = recovered_lsn
         self.running = True
         self.read_only = False
-        # What is to be done about a full disk, and about too much in memory, while it is so.
+        # The error messages for a full disk and for a write stall. Each is empty unless its condition holds.
         self._full = self._stalled = ""
         self._failure: OSError | None = None
         self._synced_at = clock()
@@ -101,15 +104,16 @@ class EngineState:
 
     @property
     def durable_lsn(self) -> Lsn:
-        """The newest batch that survives a crash, as far as the durability setting promises."""
+        """The LSN of the newest batch that is durable according to the durability setting."""
         return self.synced_lsn if self._options.sync == "batch" else self.last_lsn
 
     def check_writable(self) -> None:
-        """Refuse a write that could not be kept.
+        """Check that the engine accepts writes.
 
         Raises:
-            ReadOnly: there is no free space for it now.
-            OSError, ShuttingDown: as :meth:`refuse`.
+            ReadOnly: The disk is full, or writes are stalled.
+            OSError: The engine stopped after an earlier error.
+            ShuttingDown: The engine is closed.
         """
         if not self.running:
             self.refuse()
@@ -117,15 +121,15 @@ class EngineState:
             raise self.refusal()
 
     def refusal(self) -> ReadOnly:
-        """Return what a writer is told while the engine is read-only."""
+        """Return the error for a write to a read-only engine."""
         return ReadOnly(self._full or self._stalled)
 
     def refuse(self) -> None:
-        """Raise what each call gets from an engine that is closed or has stopped.
+        """Raise the error for a call to an engine that is not running.
 
         Raises:
-            ShuttingDown: it is closed.
-            OSError: it has stopped at an earlier error.
+            ShuttingDown: The engine is closed.
+            OSError: The engine stopped after an earlier error.
         """
         if self._failure is not None:
             message = f"the engine stopped at an earlier error ({self._failure.strerror}): restart the process"
@@ -133,17 +137,17 @@ class EngineState:
         raise ShuttingDown("the engine is closed: open it again")
 
     def stall(self, is_stalled: bool) -> None:
-        """Take no writes while so much waits to be flushed that there is no memory for more."""
+        """Begin or end a write stall, which rejects writes while unflushed memtables exhaust the memory budget."""
         if is_stalled and not self._stalled:
             logger.error("the engine is read-only from LSN %d on: %s", self.applied_lsn, _STALLED)
         self._stalled = _STALLED if is_stalled else ""
         self.read_only = bool(self._full or self._stalled)
 
     def survive(self, error: OSError) -> None:
-        """Go on, read-only, after a full disk.
+        """Make the engine read-only if ``error`` means that the disk is full.
 
         Raises:
-            OSError: it is something else; the engine has stopped.
+            OSError: ``error`` has another cause. The engine has stopped.
         """
         if not is_lack_of_space(error):
             self.stop(error)
@@ -155,7 +159,10 @@ class EngineState:
         self._probe_at = self._clock() + _PROBE_SECONDS
 
     def look_for_space(self, has_space: Callable[[], bool]) -> None:
-        """Take writes again if the disk was full and has free space, once a second; what was refused stays refused."""
+        """Accept writes again if a full disk has regained free space.
+
+        The check runs at most once per second. Rejected writes are not retried.
+        """
         if not self._full or self._clock() < self._probe_at:
             return
         self._probe_at = self._clock() + _PROBE_SECONDS
@@ -165,26 +172,26 @@ class EngineState:
             logger.warning("the disk has free space again")
 
     def stop(self, error: OSError) -> None:
-        """Take no more calls after an error that nothing can fix but a new process."""
+        """Stop the engine after a fatal error. It rejects all calls until the process is restarted."""
         self.running = False
         self._failure = error
         logger.critical("the disk failed, the process must exit: %s", error)
 
     def stopping_on_error(self) -> StopOnError:
-        """Stop for good where the body of a ``with`` meets an ``OSError``."""
+        """Return a context manager that stops the engine permanently if its block raises ``OSError``."""
         return StopOnError(self)
 
     def is_sync_due(self) -> bool:
-        """Say whether the durability setting wants a commit to sync."""
+        """Return whether the durability setting requires this commit to fsync."""
         if self._options.sync == "interval":
             return (self._clock() - self._synced_at) * 1000 >= self._options.interval_ms
         return self._options.sync == "batch"
 
     def sync_with(self, sync: Callable[[], None]) -> None:
-        """Make all that is written durable by ``sync``, and note how long it took.
+        """Call ``sync`` to make all written batches durable, and record its duration.
 
         Raises:
-            OSError: the sync failed; fatal, as nobody knows what of it is durable.
+            OSError: The fsync failed. This is fatal, because it is unknown which batches are durable.
         """
         begun = self._clock()
         with self.stopping_on_error():
@@ -197,7 +204,7 @@ class EngineState:
             self._on_sync(self._last_sync_s)
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters; times in microseconds, ``read_only`` 0 or 1."""
+        """Return gauges and counters. Times are in microseconds, and ``read_only`` is 0 or 1."""
         return {
             "applied_lsn": self.applied_lsn,
             "durable_lsn": self.durable_lsn,

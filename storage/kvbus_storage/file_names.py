@@ -1,4 +1,7 @@
-"""Names of files that are numbered: a prefix and at least eight digits. Source: FORMATS.md, the table of files."""
+"""Numbered file names, which consist of a prefix and at least eight digits.
+
+Source: FORMATS.md, the table of files.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,15 @@ _NUMBER = compile_pattern(r"[0-9]{8}|[1-9][0-9]{8,}")
 
 
 class NumberedNames:
-    """The names of one kind of file, ``prefix-00000001`` and so on."""
+    """Formats and parses the names of one kind of file, such as ``prefix-00000001``."""
 
     def __init__(self, prefix: str) -> None:
         self._start = f"{prefix}-"
 
     def name(self, number: int) -> str:
-        """Return the name of a number."""
         return f"{self._start}{number:08d}"
 
     def number(self, name: str) -> int | None:
-        """Return the number in a name of this kind; None for any other name."""
+        """Return the file number in ``name``, or None if the name is not of this kind."""
         digits = name.removeprefix(self._start)
         return int(digits) if digits != name and _NUMBER.fullmatch(digits) else None

@@ -1,14 +1,14 @@
-"""What reading a stored format may meet."""
+"""Errors raised while decoding the on-disk formats."""
 
 from __future__ import annotations
 
 FIX = "Start the node with an empty data directory, and the other nodes fill it; or restore a copy."
-"""What helps a node whose files are damaged beyond repair."""
+"""The advice in error messages about files that cannot be repaired."""
 
 
 class FormatError(ValueError):
-    """The bytes are not what FORMATS.md says."""
+    """The bytes do not match the format in FORMATS.md."""
 
 
 class VersionError(ValueError):
-    """The bytes are whole and were written by a newer kvbus."""
+    """The bytes are intact, but a newer version of kvbus wrote them."""

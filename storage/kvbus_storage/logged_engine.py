@@ -1,4 +1,4 @@
-"""What all engines say of themselves alike: how far they are, and whether the disk was full."""
+"""The base class of all engines, which exposes their LSNs, read-only state and Raft logs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Log = TypeVar("Log", bound=EngineState)
 
 
 class LoggedEngine(Generic[Log]):
-    """An engine whose write side is ``_log``."""
+    """An engine that writes through ``_log``."""
 
     __slots__ = ("_log", "_raft")
 
@@ -21,25 +21,25 @@ class LoggedEngine(Generic[Log]):
 
     @property
     def raft_log(self) -> SegmentRaftLog:
-        """The logs of Raft groups, beside the data."""
+        """The Raft groups' logs, which are stored alongside the data."""
         return self._raft
 
     @property
     def read_only(self) -> bool:
-        """Whether the disk was full at the last look."""
+        """Whether the engine currently rejects writes because of a full disk or a write stall."""
         return self._log.read_only
 
     @property
     def applied_lsn(self) -> Lsn:
-        """The number of the newest batch that reads can see."""
+        """The LSN of the newest batch that is visible to reads."""
         return self._log.applied_lsn
 
     @property
     def durable_lsn(self) -> Lsn:
-        """The number of the newest batch that survives a crash, as far as the durability setting promises."""
+        """The LSN of the newest batch that is durable according to the durability setting."""
         return self._log.durable_lsn
 
     @property
     def recovered_lsn(self) -> Lsn:
-        """The number of the newest batch that the start has found."""
+        """The LSN of the newest batch that recovery found."""
         return self._log.recovered_lsn

@@ -33,21 +33,26 @@ def open_engine(
     clock: Callable[[], float] = monotonic,
     on_sync: Callable[[float], None] | None = None,
 ) -> MemoryEngine:
-    """Recover the log on ``disk`` and return an engine that holds its data.
+    """Replay the log on ``disk`` and return an in-memory engine with its data.
 
-    ``clock`` gives monotonic seconds; ``on_sync`` is told the seconds that each sync of the log took. Nothing is
-    written before the first commit, but for the rewrite of a log that ``options.rewrite_ratio`` calls too long.
+    Nothing is written before the first commit, unless the log exceeds ``options.rewrite_ratio`` and is rewritten.
+
+    Args:
+        disk: The data directory.
+        options: The engine's settings.
+        clock: A function that returns monotonic time in seconds.
+        on_sync: A callback that receives the duration of each log fsync in seconds.
 
     Raises:
-        CorruptionError: the log is damaged; it stays as it is.
-        ConfigError: a newer kvbus wrote the log, or another engine keeps data here.
-        OSError: the disk failed.
+        CorruptionError: The log is corrupt. It is left unchanged.
+        ConfigError: A newer version of kvbus wrote the log, or the directory belongs to another engine.
+        OSError: The disk failed.
     """
     refuse_tables(disk)
     replay = _Replay()
     tail = recover_log(disk, read_base(disk), replay.take)
     replay.raft.lost_votes = tail.lost_votes
-    # A rewrite counts on.
+    # Save the recovered LSN first, because a rewrite assigns further LSNs.
     table, recovered_lsn = replay.table, tail.last_lsn
     if tail.log_bytes > max(options.rewrite_ratio * table.data_bytes, options.segment_bytes) and len(table):
         tail = rewrite_log(disk, tail, table.items(), replay.raft.records(), options=options)
@@ -64,7 +69,7 @@ def open_engine(
 
 
 class MemoryEngine(LoggedEngine[CommitLog]):
-    """An :class:`~kvbus.ports.engine.Engine` over a memtable and a commit log; made by :func:`open_engine`."""
+    """The in-memory implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_engine` to create one."""
 
     __slots__ = ("_options", "_recovered_lsn", "_table")
 
@@ -88,7 +93,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     @property
     def recovered_lsn(self) -> Lsn:
-        """The number of the newest batch that the start has found; its rewrite of the log counts on."""
+        """The LSN of the newest batch that recovery found, excluding the LSNs that a log rewrite assigned."""
         return self._recovered_lsn
 
     def get(self, key: bytes) -> bytes | None:
@@ -98,13 +103,13 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return self._table.get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, in order, None where there is none."""
+        """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.refuse()
         return self._table.multi_get(keys)
 
     def explain(self, key: bytes) -> ReadPath:
-        """Return the way of a read of ``key``: the memtable."""
+        """Return the read path of ``key``, which consists only of the memtable."""
         return ReadPath(memtable="miss" if self.get(key) is None else "hit", blooms=[], sstables=[])
 
     def apply(
@@ -114,7 +119,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log (see the port)."""
+        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log."""
         log = self._log
         if not log.running or log.read_only:
             log.check_writable()
@@ -122,13 +127,13 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return log.add(Kind.RECORD, encode_batch(keys, records) if encoded is None else encoded, undo)
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Remove ``keys`` and queue that for the log (see the port)."""
+        """Delete ``keys`` and queue the deletion for the log."""
         self._log.check_writable()
         undo = self._table.delete(keys)
         return self._log.add(Kind.PURGE, encode_keys(keys), undo)
 
     def commit(self) -> Lsn:
-        """Write and, as the durability setting says, sync all queued batches; return the new ``durable_lsn``."""
+        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -138,13 +143,13 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return self._table.scan(start, end)
 
     def snapshot(self) -> View:
-        """Return what there is now, to be read later; all of it is copied."""
+        """Return a point-in-time snapshot. This copies the whole memtable."""
         if not self._log.running:
             self._log.refuse()
         return View(self._log.applied_lsn, [self._table.copy()], Levels(), Probes())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Remove all keys from ``start`` up to ``end``, at once and durably (see the port)."""
+        """Delete all keys with ``start <= key < end``, immediately and durably."""
         self._log.check_writable()
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
@@ -154,11 +159,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     @property
     def rest_seconds(self) -> float:
-        """How long to wait with further writes: never."""
+        """Always 0, because this engine never throttles writers."""
         return 0.0
 
     def flush_due(self) -> bool:
-        """Commit, and seal the current log segment when it is old or full enough; say whether it did."""
+        """Commit, seal the current log segment if it is old or full, and return whether it was sealed."""
         self.commit()
         if self._log.segment_bytes < self._options.segment_bytes and not self._log.is_old():
             return False
@@ -166,25 +171,25 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return True
 
     def flush(self) -> None:
-        """Commit; there are no tables."""
+        """Commit. This engine has no tables to flush to."""
         self.commit()
 
     def compact_due(self) -> bool:
-        """Do nothing: a start rewrites a log that is too long."""
+        """Do nothing. An oversized log is rewritten at start-up instead."""
         return False
 
     def compact(self) -> None:
-        """Do nothing: a start rewrites a log that is too long."""
+        """Do nothing. An oversized log is rewritten at start-up instead."""
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
-        """Say that tables are for another engine."""
+        """Pass a ``ConfigError`` to ``done``, because only the LSM engine can ingest tables."""
         done(ConfigError('the memory engine takes no tables: they need [storage] engine = "lsm"'))
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Take note of nothing: this engine is never full."""
+        """Ignore the callback, because this engine's memtable is never full."""
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters; times in microseconds, ``read_only`` 0 or 1."""
+        """Return gauges and counters. Times are in microseconds, and ``read_only`` is 0 or 1."""
         found = {
             "keys": len(self._table),
             "memtable_bytes": self._table.data_bytes,
@@ -193,7 +198,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return found | self._log.stats()
 
     def close(self) -> None:
-        """Commit, seal the log, release the files and take no more calls; a second close does nothing."""
+        """Commit, seal the log and close its files. Further calls are rejected, but closing is idempotent."""
         self._log.close()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
@@ -201,17 +206,17 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
 
 class _Replay:
-    """Fills a memtable from the log."""
+    """Rebuilds the memtable from the log."""
 
     def __init__(self) -> None:
         self.table = Memtable()
         self.raft = RecoveredRaft({})
 
     def take(self, record: LogRecord, segment: int) -> None:
-        """Do what a log record says.
+        """Replay one log record.
 
         Raises:
-            FormatError: its payload is not what its kind says.
+            FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RECORD:
             self.table.put(*decode_batch(record.payload))

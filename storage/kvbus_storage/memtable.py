@@ -1,4 +1,4 @@
-"""The data in memory: a dict for point reads and a lazily sorted list of its keys for scans."""
+"""The memtable, which combines a dict for point reads with a lazily sorted key index for scans."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from kvbus_storage.tombstone import REMOVED
 
 _HOT_SHARE = 16
 _ENTRY_BYTES = 144
-"""What Python adds to a key and its record: two heads of bytes objects and a place in the dict."""
+"""Python's overhead per entry, which consists of two bytes object headers and a dict slot."""
 
 
 @dataclass(slots=True)
 class Undo:
-    """Takes a batch back: ``previous[i]`` stood at ``keys[i]`` of ``table``, None where nothing did."""
+    """The undo record of a batch. ``previous[i]`` is the old entry for ``keys[i]`` in ``table``, or None."""
 
     table: Memtable
     keys: Sequence[bytes]
     previous: Sequence[bytes | None]
 
     def __call__(self) -> None:
-        """Restore what the batch replaced; newer ones were taken back before."""
+        """Restore the entries that the batch replaced. Newer batches must have been rolled back first."""
         self.table.take_back(self)
 
 
 class Memtable:
-    """An ordered map from keys to records that is cheap to write.
+    """An ordered map from keys to records, optimised for writes.
 
-    A dict keeps insertion order, so the keys that ``_sorted`` does not know yet are its last ones.
+    A dict preserves insertion order, so the keys that are not yet in ``_sorted`` are the dict's last keys.
 
-    ``get`` returns what stands at a key: a record, REMOVED, or None.
+    ``get`` returns a key's record, REMOVED for a tombstone, or None.
     """
 
     __slots__ = ("_data_bytes", "_records", "_replaced", "_sorted", "get", "removals")
@@ -44,7 +44,7 @@ class Memtable:
     def __init__(self, records: dict[bytes, bytes] | None = None) -> None:
         self._records: dict[bytes, bytes] = {} if records is None else records
         self.get = self._records.get
-        # At how many keys REMOVED may stand, at most.
+        # An upper bound on the number of tombstones.
         self.removals = countOf(self._records.values(), REMOVED)
         self._sorted = SortedKeys()
         self._data_bytes = sum(map(len, self._records)) + sum(map(len, self._records.values()))
@@ -55,33 +55,33 @@ class Memtable:
 
     @property
     def data_bytes(self) -> int:
-        """Bytes of all keys and records."""
+        """The total size of all keys and records."""
         return self._data_bytes
 
     @property
     def memory_bytes(self) -> int:
-        """Memory that the table takes, about."""
+        """The approximate memory usage."""
         return self._data_bytes + _ENTRY_BYTES * len(self._records)
 
     @property
     def is_hot(self) -> bool:
-        """Whether writes came back to its keys: one to each 16 of them, at least, since the start."""
+        """Whether the memtable has had at least one overwrite per 16 keys since it was created."""
         return self._replaced * _HOT_SHARE >= len(self._records)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return what stands at ``keys``, in order: a record, REMOVED, or None."""
+        """Return a record, REMOVED or None for each of ``keys``, in order."""
         return list(map(self._records.get, keys))
 
     def look_up(self, keys: Sequence[bytes], below: Iterable[bytes | None]) -> Iterator[bytes | None]:
-        """Yield what stands at ``keys``, in order, or else what ``below`` yields there."""
+        """Yield the entry for each of ``keys``, falling back to the corresponding item of ``below``."""
         return map(self._records.get, keys, below)
 
     def knows_none_of(self, keys: Iterable[bytes]) -> bool:
-        """Say whether nothing stands at any of ``keys``."""
+        """Return whether none of ``keys`` has an entry."""
         return self._records.keys().isdisjoint(keys)
 
     def add(self, key: bytes, record: bytes) -> int:
-        """Store ``record`` at ``key``, unless something stands there; return the memory that it takes, or 0."""
+        """Store ``record`` unless ``key`` already has an entry, and return the memory added."""
         if key in self._records:
             return 0
         self._records[key] = record
@@ -90,7 +90,7 @@ class Memtable:
         return size_bytes + _ENTRY_BYTES
 
     def add_all(self, found: Mapping[bytes, bytes], most_bytes: int) -> bool:
-        """Store ``found``, unless it has more than ``most_bytes`` or something stands at a key; say whether it did."""
+        """Store ``found`` unless it exceeds ``most_bytes`` or any key exists, and return whether it was stored."""
         size_bytes = sum(map(len, found)) + sum(map(len, found.values()))
         if size_bytes > most_bytes or not self._records.keys().isdisjoint(found):
             return False
@@ -101,12 +101,12 @@ class Memtable:
     def put(
         self, keys: Sequence[bytes], records: Sequence[bytes], previous: Sequence[bytes | None] | None = None
     ) -> Undo:
-        """Store ``records[i]`` at ``keys[i]``; of a key that comes twice the last one wins.
+        """Store ``records[i]`` at ``keys[i]``. If a key appears twice, its last record wins.
 
-        ``previous`` is what :meth:`multi_get` gives for ``keys`` now, if the caller knows it.
+        If the caller already has the current result of :meth:`multi_get` for ``keys``, it can pass it as ``previous``.
 
         Raises:
-            ValueError: the two differ in length; nothing was stored.
+            ValueError: ``keys`` and ``records`` differ in length. Nothing was stored.
         """
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
@@ -132,7 +132,7 @@ class Memtable:
         return Undo(self, keys, previous)
 
     def _put_one(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
-        """Do the same for a batch of one, as clients send it that pack nothing."""
+        """Store a single record. This is the fast path for clients that do not batch their writes."""
         key, record = keys[0], records[0]
         previous = self._records.get(key)
         self._records[key] = record
@@ -144,7 +144,7 @@ class Memtable:
         return Undo(self, keys, (previous,))
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
-        """Remove ``keys``, of which there is nothing below this table."""
+        """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
         previous = {key: self._records.pop(key) for key in dict.fromkeys(keys) if key in self._records}
         self._data_bytes -= sum(map(len, previous)) + sum(map(len, previous.values()))
         if self._sorted:
@@ -152,12 +152,11 @@ class Memtable:
         return Undo(self, list(previous), list(previous.values()))
 
     def remove(self, keys: Sequence[bytes]) -> Undo:
-        """Let REMOVED stand at ``keys``, whatever lies below this table."""
+        """Write tombstones for ``keys``, which shadow any older entries."""
         self.removals += len(keys)
         return self.put(keys, [REMOVED] * len(keys))
 
     def copy(self) -> Memtable:
-        """Return a table with the same entries."""
         self.group_new_keys()
         other = Memtable()
         other._records = dict(self._records)
@@ -167,11 +166,11 @@ class Memtable:
         return other
 
     def without(self, start: bytes, end: bytes) -> Memtable:
-        """Return a copy without the keys from ``start`` up to ``end``."""
+        """Return a copy without the keys with ``start <= key < end``."""
         return Memtable({key: record for key, record in self._records.items() if not start <= key < end})
 
     def take_back(self, undo: Undo) -> None:
-        """Restore what the newest batch replaced."""
+        """Roll back the newest batch."""
         for key, old in zip(undo.keys, undo.previous, strict=True):
             record = self._records.pop(key, None)
             if record is not None:
@@ -179,12 +178,12 @@ class Memtable:
             if old is not None:
                 self._records[key] = old
                 self._data_bytes += len(key) + len(old)
-        # Keys came, went or changed places, so the lists no longer say how many of the dict's last keys are new.
+        # The dict's keys or their order changed, so the index can no longer identify the new keys by position.
         if self._sorted:
             self._sorted = SortedKeys()
 
     def take_out(self, most: int) -> dict[bytes, bytes]:
-        """Take up to ``most`` entries out of a table that nobody reads any more, and return them."""
+        """Remove and return up to ``most`` entries. The memtable must have no readers."""
         self._sorted.drop(most)
         take = self._records.popitem
         taken = dict([take() for _ in range(min(most, len(self._records)))])
@@ -192,9 +191,9 @@ class Memtable:
         return taken
 
     def free(self, most: int) -> int:
-        """Free up to ``most`` entries of a table that nobody reads any more, and return how many.
+        """Free up to ``most`` entries and return their number. The memtable must have no readers.
 
-        To free all of a full one at once takes milliseconds. Each counts as much as the mean.
+        Freeing a full memtable at once would take milliseconds. The size accounting assumes entries of average size.
         """
         self._sorted.drop(most)
         size = len(self._records)
@@ -204,7 +203,7 @@ class Memtable:
         return count
 
     def forget(self, keys: deque[bytes], most: int, down_to_bytes: int) -> None:
-        """Take up to ``most`` keys out of the queue, and what stands there out of the table, until it takes less."""
+        """Pop and evict up to ``most`` of the queued ``keys``, until memory usage falls to ``down_to_bytes``."""
         records, before, gone = self._records, len(self._records), 0
         over = self.memory_bytes - down_to_bytes
         while gone < over and most > 0 and keys:
@@ -218,30 +217,30 @@ class Memtable:
             self._sorted = SortedKeys()
 
     def keys(self) -> Iterable[bytes]:
-        """Return the keys, those that came first in front."""
+        """Return the keys in insertion order."""
         return self._records.keys()
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield every key and what stands at it in no particular order; the table must not change meanwhile."""
+        """Yield all entries in no particular order. The memtable must not change during the iteration."""
         return iter(self._records.items())
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call; no REMOVED."""
+        """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call, omitting tombstones."""
         keys, records = self.range(start, end)
         found = zip(keys, records, strict=True)
         return (pair for pair in found if pair[1] is not REMOVED) if self.removals else found
 
     def range(self, start: bytes, end: bytes) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys with ``start <= key < end`` in order, and what stands at them."""
+        """Return the keys with ``start <= key < end`` in order, and their entries, including tombstones."""
         self.group_new_keys()
         keys = self._sorted.between(start, end)
         return keys, list(map(self._records.__getitem__, keys))
 
     def has_removed(self, first: bytes, last: bytes) -> bool:
-        """Say whether REMOVED stands at a key from ``first`` to ``last``, both included."""
+        """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""
         return REMOVED in self.range(first, last + b"\0")[1]
 
     def group_new_keys(self) -> None:
-        """Prepare scans: where this is done often, a scan need not do it for all that came since the last one."""
+        """Add new keys to the scan index. Frequent calls save the next scan from indexing a large backlog."""
         if new := len(self._records) - len(self._sorted):
             self._sorted.add(islice(reversed(self._records), new), new)

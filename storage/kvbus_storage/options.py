@@ -1,4 +1,4 @@
-"""What may be chosen about an engine."""
+"""The tuning options of the storage engines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SyncPolicy = Literal["batch", "interval", "none"]
 _MIB = 1 << 20
 _LEAST_WAITING_BYTES = 64 * _MIB
 _MANY_REMOVALS, _REMOVALS_AGE_S = 1000, 60.0
-"""So many removed keys stay in memory no longer than that: what they hide takes space on the disk."""
+"""A memtable with this many tombstones is flushed within this time, because the deleted data still uses disk space."""
 _POLICIES = ("batch", "interval", "none")
 _COMPRESSIONS = ("lz4", "zstd", "none")
 _LOWEST = {
@@ -35,76 +35,115 @@ _LOWEST = {
 
 @dataclass(frozen=True, kw_only=True)
 class EngineOptions:
-    """Settings of one engine, checked when it is made.
+    """The settings of one engine, which are validated on construction.
 
     Raises:
-        ConfigError: a value is out of its range.
+        ConfigError: A value is out of range.
     """
 
     sync: SyncPolicy = "batch"
-    """When the log is synced. Default ``batch``: at every commit, so that an acknowledged batch survives a power cut.
-    ``interval``: at most every ``interval_ms``; a power cut loses what came since. ``none``: only when a segment is
-    sealed. Batches that were written survive the end of the process with all three."""
+    """The fsync policy of the log. The default is ``batch``.
+
+    - ``batch`` fsyncs at every commit, so an acknowledged batch survives a power failure.
+    - ``interval`` fsyncs at most once per ``interval_ms``. A power failure loses the writes since the last fsync.
+    - ``none`` fsyncs only when a segment is sealed.
+
+    With every policy, written batches survive a crash of the process.
+    """
 
     interval_ms: int = 1000
-    """Milliseconds between syncs with ``sync = "interval"``, at least 1. Default 1000. More: fewer syncs, more loss."""
+    """The milliseconds between fsyncs with ``sync = "interval"``. The minimum is 1 and the default is 1000.
+
+    A larger value means fewer fsyncs, but a power failure loses more writes.
+    """
 
     segment_bytes: int = 256 * _MIB
-    """Bytes at which a log segment is full, at least 4096. Default 256 MiB. More: fewer flushes where the same keys are
-    written again and again, and a start that has more to replay."""
+    """The size at which a log segment is full. The minimum is 4096 and the default is 256 MiB.
+
+    A larger value means fewer flushes when the same keys are overwritten repeatedly, but a longer recovery.
+    """
 
     segment_batches: int = 400_000
-    """Log-structured engine: batches at which a log segment is full, at least 1. Default 400,000, which a start replays
-    in some 2 s. More: fewer flushes where the same few keys are written again and again, one at a time."""
+    """The number of batches at which a log segment is full (LSM engine only).
+
+    The minimum is 1. The default is 400,000, which takes about 2 s to replay. A larger value means fewer flushes when a
+    few keys are overwritten repeatedly in single-key batches.
+    """
 
     segment_age_s: float = 3600.0
-    """Seconds after which a log segment is closed although it is not full, above 0. Default 3600. With 1000 removed
-    keys it is closed after 60 s at the latest, so that the space which they took is given back."""
+    """The age in seconds at which a log segment is closed even if it is not full.
+
+    It must be positive, and the default is 3600. A segment with at least 1000 tombstones is closed within 60 s, so that
+    the space of the deleted keys is reclaimed.
+    """
 
     rewrite_ratio: int = 4
-    """Memory engine: a start rewrites the log when it is more than this many times the live data (and more than one
-    full segment), at least 2. Default 4. Less: shorter logs, more starts that rewrite."""
+    """The ratio of log size to live data above which the log is rewritten at start-up (memory engine only).
+
+    The log must also be larger than one full segment. The minimum is 2 and the default is 4. A smaller value means
+    shorter logs but more frequent rewrites.
+    """
 
     memory_bytes: int = 256 * _MIB
-    """Memory for data, at least 1 MiB. Default 256 MiB. A memtable is flushed when it takes an eighth of it; another
-    eighth is for those that wait for that or were flushed last, a quarter for single records that were read or written
-    of late, and half for blocks, filters and indexes of tables."""
+    """The memory budget for data. The minimum is 1 MiB and the default is 256 MiB.
+
+    The active memtable is flushed when it uses an eighth of the budget. Another eighth is for frozen and recently
+    flushed memtables, a quarter is for the row cache, and half is for the tables' blocks, filters and indexes.
+    """
 
     compression: Compression = "lz4"
-    """How blocks are stored. Default ``lz4``; ``zstd``: smaller and slower; ``none``. What it does not shrink by an
-    eighth is stored plain."""
+    """The block compression: ``lz4`` (the default), ``zstd`` (smaller but slower) or ``none``.
+
+    A block is stored uncompressed unless compression saves an eighth of its size.
+    """
 
     block_bytes: int = 4096
-    """Keys and records in a block, at least 64. Default 4096. More: better compression, more to read for one key."""
+    """The size of the keys and records in a block. The minimum is 64 and the default is 4096.
+
+    Larger blocks compress better, but a point read has to read more data.
+    """
 
     table_bytes: int = 8 * _MIB
-    """Keys and records in a table, at least 1024. Default 8 MiB. Less: smaller compactions, more open files."""
+    """The size of the keys and records in a table. The minimum is 1024 and the default is 8 MiB.
+
+    Smaller tables mean smaller compactions but more open files.
+    """
 
     level0_runs: int = 4
-    """Runs over each other in level 0 that call for a compaction, at least 1. Default 4. More: fewer rewrites, slower
-    reads of keys that are not in memory."""
+    """The number of overlapping level 0 runs that triggers a compaction. The minimum is 1 and the default is 4.
+
+    A larger value reduces write amplification but slows reads of keys that are not in memory.
+    """
 
     level1_bytes: int = 64 * _MIB
-    """Bytes at which level 1 is full, at least 1024. Default 64 MiB; each further level may have ``level_ratio`` times
-    as many."""
+    """The target size of level 1. The minimum is 1024 and the default is 64 MiB.
+
+    The target of each deeper level is ``level_ratio`` times that of the previous level.
+    """
 
     level_ratio: int = 10
-    """How much larger each level is than the one above it, at least 2. Default 10."""
+    """The size ratio between adjacent levels. The minimum is 2 and the default is 10."""
 
     guard_bytes: int = 16 * _MIB
-    """Bytes of level 1 between two keys at which tables are cut, at least 1024. Default 16 MiB. One compaction from
-    level 0 takes what lies between two such keys: less means shorter compactions and smaller tables."""
+    """The amount of level 1 data between two guards, which are the keys at which tables are split.
+
+    The minimum is 1024 and the default is 16 MiB. A compaction from level 0 takes the data between two guards, so a
+    smaller value means shorter compactions and smaller tables.
+    """
 
     compaction_bytes_s: int = 64 * _MIB
-    """Bytes that compactions may read a second, on average, at least 1024. Default 64 MiB. Level 0 at three times
-    ``level0_runs`` is compacted without this limit. Less: steadier response times, more runs to look into."""
+    """The limit on the average read rate of compactions. The minimum is 1024 and the default is 64 MiB per second.
+
+    The limit is ignored when the depth of level 0 reaches three times ``level0_runs``. A smaller value gives steadier
+    latency, but reads have more runs to search.
+    """
 
     @classmethod
     def of(cls, settings: EngineSettings) -> EngineOptions:
-        """Return the options that a node's settings call for.
+        """Return the options that correspond to a node's settings.
 
         Raises:
-            ConfigError: a setting is out of its range.
+            ConfigError: A setting is out of range.
         """
         return cls(
             sync=settings.sync,
@@ -127,28 +166,28 @@ class EngineOptions:
             raise ConfigError(f"segment_age_s = {self.segment_age_s}: choose more than 0")
 
     def age_s(self, removals: int) -> float:
-        """Return the seconds after which data in memory are flushed that have ``removals`` removed keys."""
+        """Return the age in seconds at which a memtable with ``removals`` tombstones is flushed."""
         return min(self.segment_age_s, _REMOVALS_AGE_S) if removals >= _MANY_REMOVALS else self.segment_age_s
 
     @property
     def memtable_bytes(self) -> int:
-        """Memory at which a memtable is full."""
+        """The memory usage at which a memtable is full."""
         return self.memory_bytes // 8
 
     @property
     def row_cache_bytes(self) -> int:
-        """Memory for single records that were read or written of late."""
+        """The memory budget of the row cache."""
         return self.memory_bytes // 4
 
     @property
     def waiting_bytes(self) -> int:
-        """Memory that memtables which wait to be flushed may take before writes are refused.
+        """The memory that frozen memtables may use before writes are rejected.
 
-        A worker takes a moment to start, whatever the budget.
+        It has a fixed minimum, because the worker's start-up time does not shrink with the memory budget.
         """
         return max(self.memory_bytes, _LEAST_WAITING_BYTES)
 
     @property
     def tables_bytes(self) -> int:
-        """Memory for blocks, filters and indexes."""
+        """The memory budget for blocks, filters and indexes."""
         return self.memory_bytes // 2

@@ -1,9 +1,11 @@
-"""Raft groups' logs in the engine's commit log.
+"""The Raft groups' logs, which are stored in the engine's commit log.
 
-Rules: a replayed RAFT_ENTRY discards what was read before from its first index on. Before a segment goes, each group
-that has anything in it is written anew: its state, all entries that are not applied (a part of them would discard those
-after them) and the newest applied ones, as many as a flush has time for. Older ones stay in memory only, for replicas
-that lack them: the data have what they did.
+During replay, a RAFT_ENTRY record replaces the group's entries from its first index onwards.
+
+Before a segment is deleted, each group with records in that segment is logged again. The new records contain the
+group's state, all unapplied entries, and the newest applied entries up to a size limit. All unapplied entries are
+needed because replaying only some would discard the later ones. Older applied entries remain only in memory, for
+lagging replicas, because their writes are already in the data.
 
 Source: FORMATS.md, "Log record"; the port, :mod:`kvbus.ports.raft_log`.
 """
@@ -31,16 +33,19 @@ from kvbus_storage.log.payload import (
 logger = logging.getLogger(__name__)
 
 _CARRIED_BYTES = 4 << 20
-"""Of applied entries, all groups together, when old segments go: the event loop waits while they are written."""
+"""The total size of the applied entries that are logged again before old segments are deleted.
+
+The limit is shared by all groups. It exists because the event loop blocks while the entries are written.
+"""
 _ENTRY_BYTES = 64
-"""What an entry costs beside its bytes."""
+"""The overhead that is counted for each entry in addition to its payload."""
 
 
 class Group:
-    """One group's log: ``entries[i]`` has index ``offset + 1 + i``.
+    """The log of one Raft group. ``entries[i]`` has index ``offset + 1 + i``.
 
-    ``oldest`` is the first segment that it has a part in, None where it has none. Entries up to ``unlogged`` are in
-    memory only.
+    ``oldest`` is the oldest segment with records of this group, or None. Entries up to index ``unlogged`` exist only in
+    memory.
     """
 
     __slots__ = ("applied", "entries", "offset", "offset_term", "oldest", "state", "terms", "unlogged")
@@ -59,12 +64,12 @@ class Group:
         return self.offset + len(self.entries)
 
     def is_empty(self) -> bool:
-        """Say whether there is nothing to keep."""
+        """Return whether the group has no state to keep."""
         return not self.entries and self.state == (0, 0) and self.offset == self.applied == 0
 
 
 class RecoveredRaft:
-    """Groups as a replay of the log builds them."""
+    """The Raft groups that are rebuilt by replaying the log."""
 
     def __init__(self, applied: Mapping[int, int]) -> None:
         self.groups: dict[int, Group] = {}
@@ -73,17 +78,17 @@ class RecoveredRaft:
             self._group(number).applied = index
 
     def take(self, record: LogRecord, segment: int) -> None:
-        """Do what a log record says of a group.
+        """Replay one log record, if it concerns a Raft group.
 
         Raises:
-            FormatError: its payload is not what its kind says.
+            FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RAFT_ENTRY:
             found = decode_entries(record.payload)
             group = self._touch(found.group, segment)
             kept = found.first - group.offset - 1
             if not 0 <= kept <= len(group.entries):
-                # What came before lay in a segment that is gone; all of it comes again further on.
+                # The preceding entries were in a deleted segment. The group is logged again later in the log.
                 group.offset, group.offset_term, kept = found.first - 1, 0, 0
             group.terms[kept:] = found.terms
             group.entries[kept:] = found.entries
@@ -108,7 +113,7 @@ class RecoveredRaft:
         return {number: group.applied for number, group in self.groups.items() if group.applied}
 
     def records(self) -> Iterator[tuple[Kind, bytes]]:
-        """Yield log records that say all of it."""
+        """Yield log records that reproduce the state of all groups."""
         for number, group in self.groups.items():
             yield from _records(number, group)
             if group.applied:
@@ -138,7 +143,7 @@ class RecoveredRaft:
 
 
 class RaftJournal(Protocol):
-    """What takes the log records of groups: an engine's journal."""
+    """The destination of Raft log records, which is an engine's write-ahead log."""
 
     @property
     def segment(self) -> int:
@@ -146,18 +151,18 @@ class RaftJournal(Protocol):
         ...
 
     def check_writable(self) -> None:
-        """Refuse a write that could not be kept."""
+        """Raise an error if the engine does not accept writes."""
         ...
 
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
-        """Queue one record; ``undo`` takes it back in memory."""
+        """Queue one record. ``undo`` reverts the corresponding in-memory change."""
         ...
 
 
 class SegmentRaftLog:
-    """A :class:`~kvbus.ports.raft_log.RaftLog` in the journal of an engine.
+    """A :class:`~kvbus.ports.raft_log.RaftLog` that is stored in an engine's write-ahead log.
 
-    ``store`` puts what entries do into the engine's memory and returns what takes it back.
+    ``store`` applies the writes of committed entries to the engine's memory, and returns a function that undoes them.
     """
 
     def __init__(
@@ -173,7 +178,7 @@ class SegmentRaftLog:
         self._store = store
 
     def groups(self) -> list[int]:
-        """Return the numbers of the groups that have a state or entries, ascending."""
+        """Return the numbers of the groups that have state or entries, in ascending order."""
         return sorted(number for number, group in self._groups.items() if not group.is_empty())
 
     def hard_state(self, group: int) -> HardState:
@@ -181,7 +186,7 @@ class SegmentRaftLog:
         return self._known(group).state
 
     def save_hard_state(self, group: int, state: HardState) -> Lsn:
-        """Note the group's term and vote (see the port)."""
+        """Store the group's term and vote."""
         changed = self._writable(group)
         before = changed.state
 
@@ -192,15 +197,15 @@ class SegmentRaftLog:
         return self._add_state(group, changed, undo)
 
     def first_index(self, group: int) -> int:
-        """Return the index of the group's first entry that is kept."""
+        """Return the index of the group's first retained entry."""
         return self._known(group).offset + 1
 
     def last_index(self, group: int) -> int:
-        """Return the index of the group's last entry, 0 where it never had one."""
+        """Return the index of the group's last entry, or 0 if it has never had one."""
         return self._known(group).last
 
     def term(self, group: int, index: int) -> int:
-        """Return the term of an entry that is kept, or of the one before the first (see the port)."""
+        """Return the term of a retained entry, or of the entry just before the first retained one."""
         known = self._known(group)
         place = index - known.offset
         if not 0 <= place <= len(known.terms):
@@ -208,14 +213,14 @@ class SegmentRaftLog:
         return known.terms[place - 1] if place else known.offset_term
 
     def entries(self, group: int, first: int, last: int) -> list[bytes]:
-        """Return the entries from ``first`` to ``last``, both included (see the port)."""
+        """Return the entries from ``first`` to ``last``, inclusive."""
         known = self._known(group)
         if first <= known.offset or last > known.last:
             raise IndexError(f"group {group} keeps entries {known.offset + 1} to {known.last}, not {first} to {last}")
         return known.entries[first - known.offset - 1 : last - known.offset]
 
     def append(self, group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> Lsn:
-        """Let ``entries`` stand from index ``first`` on, and nothing after them (see the port)."""
+        """Replace the group's log from index ``first`` onwards with ``entries``."""
         if len(terms) != len(entries):
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
         known = self._known(group)
@@ -233,7 +238,7 @@ class SegmentRaftLog:
         return self._journal.add(Kind.RAFT_ENTRY, encode_entries(group, first, terms, entries), undo)
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
-        """Keep no entries up to ``index``, which are in a snapshot (see the port)."""
+        """Discard the entries up to ``index``, which a snapshot covers."""
         changed = self._writable(group)
         before = changed.offset, changed.offset_term, changed.unlogged, list(changed.terms), list(changed.entries)
 
@@ -244,7 +249,7 @@ class SegmentRaftLog:
         return self._add_state(group, changed, undo)
 
     def forget(self, group: int) -> Lsn:
-        """Forget all about the group (see the port)."""
+        """Delete the group's log and state."""
         gone = self._writable(group)
 
         def undo() -> None:
@@ -254,12 +259,12 @@ class SegmentRaftLog:
         return self._journal.add(Kind.RAFT_STATE, encode_state(RaftState(group, 0, 0, 0, 0, True)), undo)
 
     def applied_index(self, group: int) -> int:
-        """Return the index up to which the group's entries are in the data."""
+        """Return the index of the group's last applied entry."""
         known = self._groups.get(group)
         return 0 if known is None else known.applied
 
     def apply(self, group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> Lsn:
-        """Store what the committed entries up to ``index`` do (see the port)."""
+        """Store the writes of the committed entries up to ``index``."""
         known = self._known(group)
         if index <= known.applied:
             raise IndexError(f"group {group} has applied up to {known.applied}; {index} does not go on from there")
@@ -278,13 +283,13 @@ class SegmentRaftLog:
         return {number: group.applied for number, group in self._groups.items() if group.applied}
 
     def leave_segments_before(self, base: int) -> bool:
-        """Queue anew what groups need of segments before ``base``; say whether there is anything to commit."""
+        """Queue copies of the Raft records still needed from segments before ``base``. Return whether any exist."""
         lagging = {
             number: group for number, group in self._groups.items() if group.oldest is not None and group.oldest < base
         }
         for number, group in lagging.items():
             unlogged = _begin_of_newest(group, _CARRIED_BYTES // len(lagging))
-            # Also where no writes are taken: without this flush there would be no free space for them ever again.
+            # This skips the read-only check, because only this flush can free the space that writes need.
             undo = partial(_set_logged, group, group.oldest, group.unlogged)
             _set_logged(group, self._journal.segment, unlogged)
             for kind, payload in _records(number, group):
@@ -308,7 +313,7 @@ class SegmentRaftLog:
 
 
 def do_nothing() -> None:
-    """Take back a record that changed nothing in memory."""
+    """Serve as the undo callback of a record that changed nothing in memory."""
 
 
 def _set_logged(group: Group, oldest: int | None, unlogged: int) -> None:
@@ -316,7 +321,7 @@ def _set_logged(group: Group, oldest: int | None, unlogged: int) -> None:
 
 
 def _begin_of_newest(group: Group, most_bytes: int) -> int:
-    """Return the index after which no more than ``most_bytes`` of applied entries follow."""
+    """Return the lowest index that is followed by at most ``most_bytes`` of applied entries."""
     index, lowest = min(group.applied, group.last), max(group.unlogged, group.offset)
     while index > lowest:
         most_bytes -= len(group.entries[index - group.offset - 1]) + _ENTRY_BYTES
@@ -338,10 +343,10 @@ def _trim(group: Group, index: int, term: int) -> None:
 
 
 def _records(number: int, group: Group) -> Iterator[tuple[Kind, bytes]]:
-    """Yield the log records that say all of a group but what it has applied and what is in memory only.
+    """Yield log records that reproduce a group, except for its applied index and its memory-only entries.
 
-    Entries are said even where there are none: a replay that begins in the middle of the log may have met some that
-    were discarded.
+    A RAFT_ENTRY is yielded even if there are no entries. A replay that starts in the middle of the log may have read
+    entries that were discarded, and the empty record removes them.
     """
     yield Kind.RAFT_STATE, _encode_state(number, group)
     gone = max(0, group.unlogged - group.offset)

@@ -1,4 +1,4 @@
-"""Keys in order, sorted only where somebody looks."""
+"""A lazily sorted set of keys, which sorts only the parts that are scanned."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 _HEAD_BYTES = 6
-"""Keys that begin alike are sorted together: those of one keyspace and partition, as one scan asks for them."""
+"""The length of the prefix by which keys are grouped. It identifies the keyspace and partition that a scan reads."""
 _FOLD_RATIO = 8
 
 
 class _Run:
-    """Keys that begin alike, in order.
+    """The sorted keys that share one prefix.
 
-    New ones wait in a short list beside the long one, which takes them in once they are an eighth of it: to look sorts
-    what is returned (two runs: a merge) and what is new, never everything.
+    New keys go into a short list, which is merged into the long list when it exceeds an eighth of that list's length. A
+    scan therefore sorts only the new keys and merges its two result ranges, instead of sorting all keys.
     """
 
     __slots__ = ("recent", "settled")
@@ -40,12 +40,12 @@ class _Run:
 
 
 class SortedKeys:
-    """Different keys; ``len`` says how many."""
+    """A set of distinct keys that supports range queries."""
 
     __slots__ = ("_new", "_runs", "_size")
 
     def __init__(self) -> None:
-        # By how they begin, those that nobody has looked for, and the others.
+        # Keys grouped by prefix. _new has the keys that no scan has sorted yet, and _runs has the others.
         self._new: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._runs: dict[bytes, _Run] = {}
         self._size = 0
@@ -54,7 +54,7 @@ class SortedKeys:
         return self._size
 
     def add(self, keys: Iterable[bytes], count: int) -> None:
-        """Take in ``count`` keys that are not here yet."""
+        """Add ``count`` keys, none of which may already be in the set."""
         new = self._new
         for key in keys:
             new[key[:_HEAD_BYTES]].append(key)
@@ -81,7 +81,7 @@ class SortedKeys:
         return run.between(start, end)
 
     def copy(self) -> SortedKeys:
-        """Return the same keys, as far sorted as these."""
+        """Return a copy that preserves the sorting done so far."""
         other = SortedKeys()
         other._new.update({head: keys[:] for head, keys in self._new.items()})
         other._runs = {head: _Run(run.recent[:], run.settled[:]) for head, run in self._runs.items()}
@@ -89,7 +89,7 @@ class SortedKeys:
         return other
 
     def drop(self, most: int) -> None:
-        """Let go of some keys, about ``most``: nobody looks here any more."""
+        """Free about ``most`` keys. The set must have no readers."""
         while most > 0 and self._new:
             most -= len(self._new.popitem()[1])
         while most > 0 and self._runs:

@@ -1,8 +1,11 @@
-"""The mark that stands in place of a record where a key was removed."""
+"""The tombstone (deletion marker) that replaces the record of a deleted key."""
 
 from __future__ import annotations
 
 from typing import Final
 
 REMOVED: Final = bytes(bytearray(b"\0kvbus removed\0"))
-"""Told apart by identity alone, so a record of the same bytes is a record; made at run time, so no literal is it."""
+"""The tombstone is compared by identity, so a record with the same bytes is still an ordinary record.
+
+It is created at run time, so that it cannot be the same object as any literal.
+"""

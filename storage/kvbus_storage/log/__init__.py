@@ -1,1 +1,1 @@
-"""The commit log: its bytes, its writing side, its recovery."""
+"""The commit log (write-ahead log): its format, writer and recovery."""

@@ -1,8 +1,14 @@
-"""The commit log: batches are queued, written with one write a commit, and synced where that is asked for.
+"""The writer of the commit log (write-ahead log), with group commit.
 
-Rules: memory never shows what the log refused (a failed append is taken back); the log holds everything up to
-``applied_lsn`` once ``commit`` has returned; an error other than a full disk stops the engine for good. A segment is
-synced before the next one begins, and no recovered one is appended to.
+Batches are queued. A commit appends all of them with one write, and calls fsync if the durability setting requires it.
+
+Invariants:
+
+- If an append fails, its batches are rolled back in memory, so reads no longer see them.
+- When ``commit`` returns, the log contains every batch up to ``applied_lsn``.
+- Any error other than a full disk stops the engine permanently.
+- A segment is fsynced before the next segment is created.
+- A recovered segment is never appended to.
 
 Source: FORMATS.md, "Log record".
 """
@@ -31,13 +37,14 @@ from kvbus_storage.log.segment_file import FILL_STEP_BYTES, begin_segment
 from kvbus_storage.options import EngineOptions
 
 _WRITTEN_AHEAD_BYTES = 64 << 10
-"""For a smaller commit it costs more than it saves to have the disk begin before the sync."""
+"""The smallest commit for which it pays to start writeback before the fsync."""
 
 
 class CommitLog(EngineState):
-    """The log of one engine, open for appending after what was recovered; ``segment`` is the newest one's number.
+    """The commit log of one engine, open for appending after the recovered records.
 
-    ``makes_spares`` says whether a blank file for the next segment would save time.
+    ``segment`` is the number of the newest segment. ``makes_spares`` is true if it would save time to prepare a spare,
+    which is a recycled, zeroed file for the next segment.
     """
 
     __slots__ = (
@@ -69,29 +76,30 @@ class CommitLog(EngineState):
     ) -> None:
         super().__init__(options, tail.last_lsn, clock=clock, on_sync=on_sync)
         self._disk = disk
-        # Queued: _kinds[i], _payloads[i] and _undos[i] belong to LSN last_lsn + 1 + i.
+        # The queue. _kinds[i], _payloads[i] and _undos[i] belong to LSN last_lsn + 1 + i.
         self._kinds: list[Kind] = []
         self._payloads: list[bytes] = []
         self._undos: list[Callable[[], None]] = []
-        # The newest segment's file while it is open, where its records end, and up to where it is synced.
+        # The open segment's file. Its records end at offset _end, and it is fsynced up to _synced_end.
         self._file: AppendFile | None = None
         self.segment = tail.segment
         self._end = self._synced_end = tail.end
         self._opened_at = self._synced_at
-        # Bytes of each closed segment that counts, by its number.
+        # The size of each live closed segment, by segment number.
         self._closed_sizes = dict(tail.segment_sizes)
-        # What makes the open segment full begins after this batch, and after so many of its bytes.
+        # Only batches after _first_lsn and bytes beyond _carried_bytes count towards the open segment's limits.
         self._first_lsn = tail.last_lsn
         self._carried_bytes = 0
-        # Only a log that is synced at every commit gains from zeros ahead of its tail.
+        # Preallocating with zeros only helps a log that is fsynced at every commit.
         self.makes_spares = options.sync == "batch"
         self._has_spare = False
         self._is_closed = False
 
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
-        """Queue one record; the caller has called :meth:`check_writable` before it changed its memory.
+        """Queue one record and return its LSN.
 
-        ``undo`` takes that change back, and is called if the disk has no free space for the record.
+        The caller must have called :meth:`check_writable` before it changed its in-memory state. ``undo`` reverts that
+        change, and is called if the disk has no space for the record.
         """
         self._kinds.append(kind)
         self._payloads.append(payload)
@@ -100,14 +108,14 @@ class CommitLog(EngineState):
         return self.applied_lsn
 
     def commit(self, meanwhile: Callable[[int], object] | None = None) -> Lsn:
-        """Write and, as the durability setting says, sync all that is queued; return the new ``durable_lsn``.
+        """Write all queued records, fsync if the durability setting requires it, and return the new ``durable_lsn``.
 
-        What a Raft group may never forget is synced whatever the setting says. ``meanwhile`` is called with the bytes
-        that were written, while the disk begins with them.
+        Raft entries and hard state are fsynced regardless of the setting. ``meanwhile`` is called between the write and
+        the fsync with the number of bytes written, so that its work overlaps with the writeback.
 
         Raises:
-            ReadOnly: the disk is full; what was queued has been taken back.
-            OSError: a write or a sync failed; fatal.
+            ReadOnly: The disk is full. The queued batches have been rolled back.
+            OSError: A write or an fsync failed. This is fatal.
         """
         if not self.running:
             self.refuse()
@@ -128,7 +136,7 @@ class CommitLog(EngineState):
         return self.durable_lsn
 
     def _write_queued(self) -> int:
-        """Write all that is queued; return how many bytes it takes."""
+        """Write all queued records and return the number of bytes written."""
         before = self.segment_bytes
         try:
             self.append(self._kinds, self._payloads)
@@ -143,10 +151,10 @@ class CommitLog(EngineState):
         return self._end - before
 
     def append(self, kinds: Sequence[Kind], payloads: Sequence[bytes]) -> None:
-        """Write a record for each of ``payloads`` with a single write; they take the next LSNs.
+        """Append one record per payload in a single write. The records receive the next LSNs.
 
         Raises:
-            OSError: nothing of it counts, and the file may hold a part of it.
+            OSError: None of the records is part of the log, but the file may contain a partial write.
         """
         file = self._file or self._begin_segment()
         parts: list[bytes] = []
@@ -162,7 +170,7 @@ class CommitLog(EngineState):
         self.last_lsn = Lsn(lsn)
 
     def _take_back(self, *, is_too_large: bool) -> None:
-        """Drop what was queued, and what a failed append may have left of it after the last good record."""
+        """Roll back the queued batches, and truncate any partial write after the last valid record."""
         self._cut_back()
         for undo in reversed(self._undos):
             undo()
@@ -170,7 +178,7 @@ class CommitLog(EngineState):
         self._clear_queue()
         self.applied_lsn = self.last_lsn
         if is_too_large and self.has_records:
-            # The next segment has space, where this one may not grow any more: it is full.
+            # This segment has reached the file size limit. Mark it as full, so that writes move to a new one.
             self._carried_bytes = -self._options.segment_bytes
         self._give_up_spare()
 
@@ -187,10 +195,10 @@ class CommitLog(EngineState):
         self._undos.clear()
 
     def sync(self) -> None:
-        """Sync what is written now, whatever the durability setting says.
+        """Fsync all written records, regardless of the durability setting.
 
         Raises:
-            OSError: the sync failed; fatal.
+            OSError: The fsync failed. This is fatal.
         """
         if self.last_lsn > self.synced_lsn:
             self.sync_with(self._sync_file)
@@ -202,17 +210,17 @@ class CommitLog(EngineState):
 
     @property
     def segment_bytes(self) -> int:
-        """Bytes in the open segment; 0 when none is open."""
+        """The size of the open segment, or 0 if no segment is open."""
         return self._end if self._file is not None else 0
 
     @property
     def has_records(self) -> bool:
-        """Whether anything was written to the open segment."""
+        """Whether the open segment contains any records."""
         return self.segment_bytes > HEADER_BYTES
 
     @property
     def is_segment_full(self) -> bool:
-        """Whether the open segment is full; what was only carried over from older ones does not count."""
+        """Whether the open segment is full. Records carried over from older segments are not counted."""
         options = self._options
         return (
             self.segment_bytes - self._carried_bytes >= options.segment_bytes
@@ -220,22 +228,27 @@ class CommitLog(EngineState):
         )
 
     def is_old(self, *, has_closed: bool = False, removals: int = 0) -> bool:
-        """Say whether the open segment, or closed ones that a start has found, are old enough to be flushed.
+        """Return whether the open segment, or the recovered closed segments, are old enough to be flushed.
 
-        ``removals`` is the number of removed keys in them.
+        ``removals`` is the number of tombstones in those segments.
         """
         has_segment = self._file is not None or has_closed
         return has_segment and self._clock() - self._opened_at >= self._options.age_s(removals)
 
     def resume(self, lsn: Lsn, size_bytes: int) -> None:
-        """Count ``size_bytes`` of closed segments, with batches after ``lsn``, as if they were in the open one."""
+        """Count recovered segments towards the open segment's limits.
+
+        They contain ``size_bytes`` and the batches after ``lsn``.
+        """
         self._first_lsn, self._carried_bytes = lsn, -size_bytes
 
     def carry(self) -> None:
-        """Commit and sync what older segments hold and was queued anew; it does not make the open segment full.
+        """Commit and fsync records that were carried over from older segments.
+
+        They do not count towards the open segment's limits.
 
         Raises:
-            ReadOnly, OSError: as :meth:`commit`.
+            ReadOnly, OSError: See :meth:`commit`.
         """
         before, before_lsn = self.segment_bytes, self.last_lsn
         self.commit()
@@ -244,13 +257,14 @@ class CommitLog(EngineState):
         self._first_lsn = Lsn(self._first_lsn + self.last_lsn - before_lsn)
 
     def turn(self) -> tuple[int, int]:
-        """Close the open segment, open the next one, and return the closed one's number and end; nothing may be queued.
+        """Close the open segment, open the next one, and return the closed segment's number and end offset.
 
-        It gets no mark: the next segment's header says where it ends, and a flush will soon remove it, with the zeros
-        ahead of its tail. On a full disk the next segment waits until somebody needs it.
+        The queue must be empty. The closed segment gets no SEAL record, because the next segment's header records where
+        it ends. It also keeps its preallocated zeros, because a flush will soon delete it. If the disk is full, the
+        next segment is not created until it is needed.
 
         Raises:
-            OSError: a write or a sync failed; fatal.
+            OSError: A write or an fsync failed. This is fatal.
         """
         self._sync_to_end()
         self.release(keeps_fill=True)
@@ -261,10 +275,10 @@ class CommitLog(EngineState):
         return closed
 
     def ensure_segment(self) -> bool:
-        """Open the next segment if none is open and there may be free space for it; say whether one is open.
+        """Open the next segment unless one is open or the disk is full, and return whether a segment is open.
 
         Raises:
-            OSError: a write or a sync failed; fatal.
+            OSError: A write or an fsync failed. This is fatal.
         """
         return self._file is not None or (not self._full and self._open_next())
 
@@ -287,12 +301,14 @@ class CommitLog(EngineState):
         return self._file
 
     def seal(self, *, needs_mark: bool = False) -> None:
-        """Close the open segment, synced and with a mark at its end, if there is one. Nothing may be queued.
+        """Append a SEAL record to the open segment, if any, and then fsync and close it.
 
-        On a full disk it goes without, unless it ``needs_mark``: the next segment's header says where this one ends.
+        The queue must be empty. If the disk is full and ``needs_mark`` is false, the SEAL record is omitted, because
+        the next segment's header records where this segment ends.
 
         Raises:
-            OSError: a write or a sync failed; fatal, unless there is no free space for a mark that it needs.
+            OSError: A write or an fsync failed. This is fatal, unless ``needs_mark`` is true and the disk had no space
+                for the SEAL record.
         """
         if self._file is None:
             return
@@ -317,30 +333,33 @@ class CommitLog(EngineState):
         self.synced_lsn = self.last_lsn
 
     def release(self, *, keeps_fill: bool = False) -> None:
-        """Close the open segment as it is, with or without the zeros ahead of its tail."""
+        """Close the open segment without sealing it. ``keeps_fill`` keeps its preallocated zeros."""
         if self._file is not None:
             self._file.close(keeps_fill=keeps_fill)
             self._file = None
             self._closed_sizes[self.segment] = self._end
 
     def forget(self, base: int) -> None:
-        """Count no more than the segments from ``base`` on."""
+        """Stop tracking the segments before ``base``."""
         self._closed_sizes = {segment: size for segment, size in self._closed_sizes.items() if segment >= base}
 
     @property
     def wanted_spare(self) -> int | None:
-        """The number of the next segment, where a blank file for it would save time, as zeros are written anyway."""
+        """The number of the next segment if a spare file should be prepared for it, or None.
+
+        A spare saves time because the log would otherwise write the zeros itself.
+        """
         return self.segment + 1 if self.makes_spares and not self._has_spare and not self._full else None
 
     def take_spare(self, segment: int) -> None:
-        """Use the blank file that is there for ``segment``, unless that has begun, in this file or in another one."""
+        """Adopt the spare file that was prepared for ``segment``, unless that segment has already been started."""
         if self._full:
             self._give_up_spare()
         else:
             self._has_spare = segment > self.segment
 
     def _give_up_spare(self) -> None:
-        """Remove what there may be of the next segment, which nobody uses yet, as far as that is possible."""
+        """Try to delete the unused files of the next segment, ignoring errors."""
         self._has_spare = False
         for name in (segment_name(self.segment + 1), BLANK_NAME):
             with suppress(OSError):
@@ -352,17 +371,17 @@ class CommitLog(EngineState):
 
     @property
     def tail(self) -> LogTail:
-        """Where the log ends now."""
+        """The current end of the log."""
         sizes = self._closed_sizes | ({self.segment: self._end} if self._file is not None else {})
         return LogTail(segment=self.segment, end=self._end, last_lsn=self.last_lsn, segment_sizes=sizes)
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters; times in microseconds, ``read_only`` 0 or 1."""
+        """Return gauges and counters. Times are in microseconds, and ``read_only`` is 0 or 1."""
         tail = self.tail
         return {"log_bytes": tail.log_bytes, "log_segments": tail.segment_count} | super().stats()
 
     def close(self) -> None:
-        """Commit, seal the log, release the files and take no more calls; a second close does nothing."""
+        """Commit, seal the log and close its files. Further calls are rejected, but closing is idempotent."""
         if self._is_closed:
             return
         self._is_closed = True

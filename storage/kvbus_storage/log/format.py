@@ -1,4 +1,4 @@
-"""Bytes of the commit log: segment header, record, log base. No input or output.
+"""The commit log's binary format: segment headers, records and the log base. This module performs no I/O.
 
 Source: FORMATS.md, "Segment header", "Log record", "Log base".
 """
@@ -36,7 +36,7 @@ segment_name, segment_number = _NAMES.name, _NAMES.number
 
 
 class Kind(IntEnum):
-    """What a log record holds."""
+    """The type of a log record."""
 
     RECORD = 1
     SEAL = 2
@@ -48,15 +48,15 @@ class Kind(IntEnum):
 
 
 _SECTOR_BYTES = 512
-"""A disk writes at least so much as one: all of it or nothing."""
+"""The smallest unit that a disk writes atomically."""
 
 VOTES = frozenset((Kind.RAFT_ENTRY, Kind.RAFT_STATE))
-"""What other members of a Raft group rely on: synced by each commit, whatever the durability setting."""
+"""The record types that other Raft members rely on. They are fsynced regardless of the durability setting."""
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The first bytes of a segment, which tie it to the one before."""
+    """The header of a segment, which links it to the previous segment."""
 
     segment: int
     previous_end: int
@@ -64,7 +64,7 @@ class SegmentHeader:
 
 
 class LogRecord(NamedTuple):
-    """One record of a segment; ``end`` is the offset after it."""
+    """One record of a segment. ``end`` is the offset just past the record."""
 
     offset: int
     end: int
@@ -84,8 +84,8 @@ def decode_header(data: bytes) -> SegmentHeader:
     """Decode the segment header at the start of ``data``.
 
     Raises:
-        FormatError: it is cut short or fails its check.
-        VersionError: a newer kvbus wrote it.
+        FormatError: The header is truncated or fails its checksum.
+        VersionError: A newer version of kvbus wrote the header.
     """
     segment, previous_end, last_lsn = _HEADER.unpack(_checked_body(data, _HEADER_MAGIC, _HEADER.size))[1:]
     return SegmentHeader(segment, previous_end, last_lsn)
@@ -98,26 +98,26 @@ def encode_base(segment: int) -> bytes:
 
 
 def decode_base(data: bytes) -> int:
-    """Decode the log base and return the oldest segment that counts.
+    """Decode the log base and return the number of the oldest live segment.
 
     Raises:
-        FormatError: it is cut short or fails its check.
-        VersionError: a newer kvbus wrote it.
+        FormatError: The log base is truncated or fails its checksum.
+        VersionError: A newer version of kvbus wrote the log base.
     """
     segment: int = _BASE.unpack(_checked_body(data, _BASE_MAGIC, _BASE.size))[1]
     return segment
 
 
 def encode_record_head(segment: int, offset: int, lsn: int, synced: int, kind: int, payload: bytes) -> bytes:
-    """Encode what stands before ``payload`` at ``offset`` of ``segment`` (29 bytes)."""
+    """Encode the 29-byte header of the record that stores ``payload`` at ``offset`` in ``segment``."""
     head = _RECORD_HEAD.pack(len(payload), lsn, synced, kind)
     return _RECORD_FRONT.pack(RECORD_MAGIC, _record_crc(segment, offset, head, payload)) + head
 
 
 def read_record(data: bytes, segment: int, offset: int, base: int = 0) -> LogRecord | None:
-    """Return the record at ``offset`` of the segment, or None where there is no valid one.
+    """Return the record at ``offset`` in the segment, or None if there is no valid record.
 
-    ``data`` are the segment's bytes from ``base`` on.
+    ``data`` contains the segment's bytes from offset ``base`` onwards.
     """
     at = offset - base
     body = at + RECORD_HEAD_BYTES
@@ -136,7 +136,7 @@ def read_record(data: bytes, segment: int, offset: int, base: int = 0) -> LogRec
 
 
 def record_bytes(data: bytes, at: int) -> int | None:
-    """Return the bytes that the record at ``at`` of ``data`` says it takes; None where its head is not whole."""
+    """Return the size that the record header at ``at`` declares, or None if the header is incomplete."""
     if at + RECORD_HEAD_BYTES > len(data):
         return None
     length: int = _RECORD_HEAD.unpack_from(data, at + _RECORD_FRONT.size)[0]
@@ -144,9 +144,9 @@ def record_bytes(data: bytes, at: int) -> int | None:
 
 
 def find_proof_of_sync(tail: bytes, segment: int, offset: int) -> LogRecord | None:
-    """Return a valid record after ``offset`` that was written when the bytes at ``offset`` were durable.
+    """Return a valid later record which proves that the bytes at ``offset`` had been fsynced, or None.
 
-    ``tail`` are the segment's bytes from ``offset`` on.
+    ``tail`` contains the segment's bytes from ``offset`` onwards.
     """
     at = tail.find(RECORD_MAGIC, 1)
     while at >= 0:
@@ -159,10 +159,11 @@ def find_proof_of_sync(tail: bytes, segment: int, offset: int) -> LogRecord | No
 
 
 def may_hold_votes(tail: bytes, offset: int, last_lsn: int) -> bool:
-    """Say whether a dropped tail after ``last_lsn``, at ``offset`` of its segment, may have held what Raft relies on.
+    """Return whether a discarded log tail may have contained durable Raft entries or hard state.
 
-    Records of data are passed over by what their heads say; where no head stands, there may have been one. What a power
-    cut tore is no loss: it was never durable, nor was anything after it.
+    The tail starts at ``offset`` in its segment and follows ``last_lsn``. Data records are skipped using the lengths in
+    their headers. An unrecognisable header may have belonged to a Raft record. A torn write is not a loss, because
+    neither it nor any later record was ever durable.
     """
     at, end = 0, len(tail.rstrip(b"\0"))
     while at < end and not _is_torn(tail, at, offset, RECORD_HEAD_BYTES):
@@ -180,7 +181,7 @@ def may_hold_votes(tail: bytes, offset: int, last_lsn: int) -> bool:
 
 
 def _is_torn(tail: bytes, at: int, offset: int, size: int) -> bool:
-    """Say whether ``size`` bytes at ``at`` are cut short, or lack a sector, of which only zeros are left.
+    """Return whether the ``size`` bytes at ``at`` are a torn write: truncated, or with an all-zero sector.
 
     Source: etcd's ``server/storage/wal/decoder.go``, ``isTornEntry``.
     """
@@ -192,7 +193,10 @@ def _is_torn(tail: bytes, at: int, offset: int, size: int) -> bool:
 
 
 def _may_be_proof(tail: bytes, at: int, offset: int) -> bool:
-    """Say whether a head claims what a proof does; a check of what does not would cost a start its whole length."""
+    """Return whether the record header at ``at`` claims that the bytes at ``offset`` had been fsynced.
+
+    This cheap test saves recovery from checksumming the full length of every candidate record.
+    """
     head = tail[at + _RECORD_FRONT.size : at + RECORD_HEAD_BYTES]
     if len(head) < _RECORD_HEAD.size:
         return False

@@ -1,4 +1,4 @@
-"""What a log record holds, by its kind. No input or output.
+"""The payload formats of the log record types. This module performs no I/O.
 
 Source: FORMATS.md, "Log record".
 """
@@ -19,18 +19,18 @@ _ONE_ENTRY = Struct("<QQIQ")
 _STATE = Struct("<QQQQQB")
 
 APPLIED_HEAD_BYTES = _PLACE.size
-"""What stands before the batch in an APPLIED."""
+"""The size of the header that precedes the batch in an APPLIED payload."""
 
 
 class Batch(NamedTuple):
-    """RECORD: ``records[i]`` stands at ``keys[i]`` from now on."""
+    """The payload of a RECORD, which stores ``records[i]`` under ``keys[i]``."""
 
     keys: list[bytes]
     records: list[bytes]
 
 
 class RaftEntries(NamedTuple):
-    """RAFT_ENTRY: entries of one group from index ``first`` on; those that the group had from there on are gone."""
+    """The payload of a RAFT_ENTRY: entries that replace a group's log from index ``first`` onwards."""
 
     group: int
     first: int
@@ -39,9 +39,10 @@ class RaftEntries(NamedTuple):
 
 
 class RaftState(NamedTuple):
-    """RAFT_STATE: one group's term and vote, and where its log begins: after entry ``offset`` of ``offset_term``.
+    """The payload of a RAFT_STATE: a group's term, its vote and the start of its log.
 
-    A group that ``is_forgotten`` has nothing any more.
+    The log starts after entry ``offset``, whose term is ``offset_term``. If ``is_forgotten`` is true, all state of the
+    group has been deleted.
     """
 
     group: int
@@ -53,9 +54,10 @@ class RaftState(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """APPLIED: what entry ``last`` of ``group``, and those after the last APPLIED, did, as a batch.
+    """The payload of an APPLIED: the writes from applying the entries of ``group`` up to index ``last``.
 
-    So a flush needs no state machine, and a replay applies nothing that was not applied.
+    The batch covers the entries since the previous APPLIED record. Because the writes are logged, a flush needs no
+    state machine, and recovery never applies an entry that had not been applied before.
     """
 
     group: int
@@ -64,25 +66,21 @@ class Applied(NamedTuple):
 
 
 def encode_batch(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode a RECORD."""
+    """Encode a RECORD payload."""
     return pack_full_column(keys) + pack_full_column(records)
 
 
 def decode_batch(payload: bytes, at: int = 0) -> Batch:
-    """Decode a RECORD.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a RECORD payload, or raise ``FormatError`` if it is malformed."""
     keys, middle = decode_batch_keys(payload, at)
     return Batch(keys, decode_batch_records(payload, middle, len(keys)))
 
 
 def decode_batch_keys(payload: bytes, at: int = 0) -> tuple[list[bytes], int]:
-    """Decode the keys of a batch, which stands from ``at`` on; return them and where its records begin.
+    """Decode the keys of the batch at offset ``at``, and return them with the offset of the records.
 
     Raises:
-        FormatError: it is not one.
+        FormatError: The batch is malformed.
     """
     try:
         return unpack_full_column(payload, at)
@@ -91,11 +89,7 @@ def decode_batch_keys(payload: bytes, at: int = 0) -> tuple[list[bytes], int]:
 
 
 def decode_batch_records(payload: bytes, at: int, count: int) -> list[bytes]:
-    """Decode the records of a batch of ``count`` keys, which stand from ``at`` on.
-
-    Raises:
-        FormatError: they do not.
-    """
+    """Decode the ``count`` records at offset ``at``, or raise ``FormatError`` if they are malformed."""
     try:
         records, end = unpack_full_column(payload, at)
     except ColumnError as error:
@@ -106,16 +100,12 @@ def decode_batch_records(payload: bytes, at: int, count: int) -> list[bytes]:
 
 
 def encode_keys(keys: Sequence[bytes]) -> bytes:
-    """Encode a PURGE, or a DROP_RANGE of two keys."""
+    """Encode a PURGE payload, or a DROP_RANGE payload from its two bounds."""
     return pack_column(keys)
 
 
 def decode_keys(payload: bytes) -> list[bytes]:
-    """Decode a PURGE.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a PURGE payload, or raise ``FormatError`` if it is malformed."""
     try:
         keys, end = unpack_full_column(payload)
     except ColumnError as error:
@@ -126,11 +116,7 @@ def decode_keys(payload: bytes) -> list[bytes]:
 
 
 def decode_range(payload: bytes) -> tuple[bytes, bytes]:
-    """Decode a DROP_RANGE.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a DROP_RANGE payload, or raise ``FormatError`` if it is malformed."""
     keys = decode_keys(payload)
     if len(keys) != 2:
         raise FormatError(f"a range has two bounds, here are {len(keys)}")
@@ -138,7 +124,7 @@ def decode_range(payload: bytes) -> tuple[bytes, bytes]:
 
 
 def encode_entries(group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> bytes:
-    """Encode a RAFT_ENTRY."""
+    """Encode a RAFT_ENTRY payload."""
     count = len(terms)
     if count == 1:
         return _ONE_ENTRY.pack(group, first, 1, terms[0]) + pack_full_column(entries)
@@ -146,11 +132,7 @@ def encode_entries(group: int, first: int, terms: Sequence[int], entries: Sequen
 
 
 def decode_entries(payload: bytes) -> RaftEntries:
-    """Decode a RAFT_ENTRY.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a RAFT_ENTRY payload, or raise ``FormatError`` if it is malformed."""
     try:
         group, first, count = _ENTRIES.unpack_from(payload)
         terms = Struct(f"<{count}Q").unpack_from(payload, _ENTRIES.size)
@@ -163,32 +145,24 @@ def decode_entries(payload: bytes) -> RaftEntries:
 
 
 def encode_state(state: RaftState) -> bytes:
-    """Encode a RAFT_STATE."""
+    """Encode a RAFT_STATE payload."""
     return _STATE.pack(*state)
 
 
 def decode_state(payload: bytes) -> RaftState:
-    """Decode a RAFT_STATE.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a RAFT_STATE payload, or raise ``FormatError`` if it is malformed."""
     if len(payload) != _STATE.size:
         raise FormatError("the payload is not a group's state")
     return RaftState(*_STATE.unpack(payload))
 
 
 def encode_applied(group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode an APPLIED."""
+    """Encode an APPLIED payload."""
     return _PLACE.pack(group, index) + encode_batch(keys, records)
 
 
 def decode_applied(payload: bytes) -> Applied:
-    """Decode an APPLIED.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode an APPLIED payload, or raise ``FormatError`` if it is malformed."""
     if len(payload) < _PLACE.size:
         raise FormatError("the payload is not what a group applied")
     group, index = _PLACE.unpack_from(payload)

@@ -1,4 +1,4 @@
-"""Reading one segment of the log, a window at a time, so that a start and a flush need little memory.
+"""Readers for one log segment. They read a window at a time, so that recovery and flushes need little memory.
 
 Source: FORMATS.md, "Log record".
 """
@@ -18,7 +18,7 @@ _HEADS_WINDOW_BYTES = 64 << 10
 
 
 def is_zero(file: ReadFile, offset: int) -> bool:
-    """Say whether nothing but zeros stands from ``offset`` on."""
+    """Return whether the file contains only zeros from ``offset`` onwards."""
     while window := file.read(offset, _WINDOW_BYTES):
         if window.strip(b"\0"):
             return False
@@ -27,7 +27,7 @@ def is_zero(file: ReadFile, offset: int) -> bool:
 
 
 def read_records(file: ReadFile, segment: int, end: int) -> Iterator[LogRecord]:
-    """Yield the records that follow each other from the header on, up to ``end`` or the first invalid one."""
+    """Yield the segment's records in order, stopping at offset ``end`` or at the first invalid record."""
     base, window = HEADER_BYTES, b""
     offset = HEADER_BYTES
     while offset < end:
@@ -49,9 +49,10 @@ def read_records(file: ReadFile, segment: int, end: int) -> Iterator[LogRecord]:
 def read_records_back(
     file: ReadFile, segment: int, end: int, give_way: Callable[[], object] = keep_on
 ) -> Iterator[LogRecord]:
-    """Yield the records up to ``end``, the newest first, down to an invalid one; none where they do not lead there.
+    """Yield the records before offset ``end``, newest first, stopping at the first invalid record.
 
-    ``give_way`` is called between two windows that are looked through beforehand.
+    A first pass locates the records, and calls ``give_way`` between windows. Nothing is yielded if the chain of record
+    lengths does not end exactly at ``end``.
     """
     starts = _record_starts(file, end, give_way)
     while starts:
@@ -68,7 +69,7 @@ def read_records_back(
 
 
 def _record_starts(file: ReadFile, end: int, give_way: Callable[[], object]) -> array[int]:
-    """Return where records begin, as their heads say it, which are not checked."""
+    """Return the offsets of the records, using the lengths in their headers without verifying checksums."""
     starts = array("Q")
     base, window = HEADER_BYTES, b""
     offset = HEADER_BYTES

@@ -1,4 +1,4 @@
-"""Replay: read the commit log from its base and tell a torn tail from damage.
+"""Crash recovery: replay the commit log from its base, and distinguish a torn tail from corruption.
 
 Source: FORMATS.md, "Recovery".
 """
@@ -33,10 +33,10 @@ logger = logging.getLogger(__name__)
 _KINDS = frozenset(Kind)
 
 Sink = Callable[[LogRecord, int], object]
-"""Takes each record that is not a SEAL, in log order, and its segment.
+"""A callback that receives each record other than a SEAL, in log order, with its segment number.
 
 Raises:
-    FormatError: the payload is not what its kind says.
+    FormatError: The payload does not match the record type.
 """
 
 _FIX = f"this version cannot repair a damaged log and leaves it as it is. {FIX}"
@@ -44,17 +44,17 @@ _FIX = f"this version cannot repair a damaged log and leaves it as it is. {FIX}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogTail:
-    """Where a recovered log ends."""
+    """The end position of a recovered log."""
 
     segment: int
-    """The newest segment, 0 when there is none."""
+    """The number of the newest segment, or 0 if there is none."""
     end: int
-    """Where its records end, 0 when there is none."""
+    """The offset at which the newest segment's records end, or 0 if there is no segment."""
     last_lsn: Lsn
     segment_sizes: Mapping[int, int]
-    """Bytes of each segment that counts, by its number."""
+    """The size of each live segment, by segment number."""
     lost_votes: bool = False
-    """Whether the torn tail that was dropped may have held Raft entries or votes in their full length."""
+    """Whether the discarded tail may have contained completely written Raft entries or votes."""
 
     @property
     def segment_count(self) -> int:
@@ -63,18 +63,18 @@ class LogTail:
 
     @property
     def log_bytes(self) -> int:
-        """Bytes of all segments."""
+        """The total size of all segments."""
         return sum(self.segment_sizes.values())
 
 
 def recover_log(disk: Disk, base: int, sink: Sink) -> LogTail:
-    """Feed every record from segment ``base`` on to ``sink`` in order; return where the log ends.
+    """Pass every record from segment ``base`` onwards to ``sink`` in order, and return the end of the log.
 
-    Removes what FORMATS.md calls leftovers and nothing else.
+    The only files that recovery deletes are those that FORMATS.md defines as leftovers.
 
     Raises:
-        CorruptionError: bytes that were durable are damaged or gone, or the disk cannot read some.
-        ConfigError: a newer kvbus wrote the log.
+        CorruptionError: Durable data is corrupt, missing or unreadable.
+        ConfigError: A newer version of kvbus wrote the log.
     """
     try:
         return _recover(disk, base, sink)
@@ -85,7 +85,7 @@ def recover_log(disk: Disk, base: int, sink: Sink) -> LogTail:
 def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
     segments = _list_segments(disk, base)
     headers = [_read_header(disk, segment) for segment in segments]
-    # The segment that the base names was whole before it became the base.
+    # The base segment had a complete header before it became the base, so it cannot be half-created.
     is_base = len(segments) == 1 and base > 1
     if headers and headers[-1] is None and not is_base and _was_being_created(disk, segments[-1]):
         logger.info("%s has not begun: it has no header and no records; removed", segment_name(segments[-1]))
@@ -104,8 +104,8 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         end, last_lsn, torn = _replay_segment(disk, segment, known_end, header.last_lsn, sink)
         sizes[segment] = end
     if segments:
-        # A process that was killed before its sync left records that reads show from now on and the next segment's
-        # header builds on, or a segment whose name is not durable: a power cut must not take them any more.
+        # A killed process may have left records, or a segment's directory entry, that were never fsynced. Reads will
+        # now see those records and the next segment's header will refer to them, so they must be durable.
         disk.sync(segment_name(segments[-1]))
         disk.sync_folder()
     return LogTail(
@@ -118,11 +118,11 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
 
 
 def read_base(disk: Disk) -> int:
-    """Return the segment that the log base names, 1 where there is no log base.
+    """Return the segment number in the log base, or 1 if there is no log base.
 
     Raises:
-        CorruptionError: it is damaged.
-        ConfigError: a newer kvbus wrote it.
+        CorruptionError: The log base is corrupt.
+        ConfigError: A newer version of kvbus wrote the log base.
     """
     try:
         return decode_base(disk.read(BASE_NAME))
@@ -137,7 +137,7 @@ def read_base(disk: Disk) -> int:
 def _list_segments(disk: Disk, base: int) -> list[int]:
     numbers = sorted(number for name in disk.list() if (number := segment_number(name)) is not None)
     if numbers and numbers[0] < base:
-        # The log base may come from a process that was killed before its name was durable.
+        # The process that wrote the log base may have been killed before it fsynced the directory.
         disk.sync_folder()
     for number in [number for number in numbers if number < base]:
         logger.info("%s is a leftover of a rewritten log; removed", segment_name(number))
@@ -180,7 +180,7 @@ def _checked_header(header: SegmentHeader | None, segment: int, base: int, end: 
 def _replay_segment(
     disk: Disk, segment: int, known_end: int | None, last_lsn: int, sink: Sink
 ) -> tuple[int, int, bytes]:
-    """Return where the segment's records end, the newest LSN, and a torn tail that was dropped."""
+    """Replay a segment, and return its end offset, the newest LSN and any discarded torn tail."""
     file = disk.open(segment_name(segment))
     try:
         end = HEADER_BYTES

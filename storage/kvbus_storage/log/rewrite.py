@@ -1,4 +1,4 @@
-"""Keep the log bounded: append the live records once more and let the segments before them go.
+"""Log rewriting, which bounds the log's size by appending the live records again and deleting older segments.
 
 Source: FORMATS.md, "Log base".
 """
@@ -32,12 +32,12 @@ def rewrite_log(
     *,
     options: EngineOptions,
 ) -> LogTail:
-    """Rewrite the log that ends at ``tail`` as the ``live`` records and ``others``; return where it ends now.
+    """Replace the log that ends at ``tail`` with the ``live`` records and ``others``, and return its new end.
 
-    On a full disk the old log stays as it is.
+    If the disk is full, the old log is kept.
 
     Raises:
-        OSError: the disk failed.
+        OSError: The disk failed.
     """
     log = CommitLog(disk, replace(options, sync="none"), tail, clock=monotonic, on_sync=None)
     first = tail.segment + 1
@@ -86,7 +86,7 @@ def _batches(live: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
 
 
 def _remove_from(disk: Disk, first: int, last: int) -> None:
-    """Remove the newest segments first, so that a crash in between leaves a log without a gap."""
+    """Delete segments newest first, so that a crash cannot leave a gap in the log."""
     for segment in range(last, first - 1, -1):
         try:
             disk.remove(segment_name(segment))

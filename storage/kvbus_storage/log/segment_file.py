@@ -1,7 +1,7 @@
-"""The file of a log segment that begins: a new one, or a blank one that a flush has made superfluous.
+"""Creation of log segment files, either from scratch or by recycling the zeroed file of a flushed segment.
 
-A blank one may be there before its segment is. Its name is durable and its blocks are its own, so that neither its
-begin nor a sync has anything to journal.
+A recycled file (a spare) can be prepared before its segment starts. Its directory entry is durable and its blocks are
+allocated, so the file system has no metadata to journal when the segment is started or fsynced.
 
 Source: FORMATS.md, "Segment header".
 """
@@ -19,16 +19,19 @@ from kvbus_storage.log.format import HEADER_BYTES, SegmentHeader, encode_header,
 logger = logging.getLogger(__name__)
 
 FILL_STEP_BYTES = 256 << 10
-"""Zeros written ahead of a synced segment's tail. A step costs one commit about 0.2 ms; larger steps stall longer."""
+"""The number of zero bytes that are preallocated at a time in an fsynced segment.
+
+Each step adds about 0.2 ms to one commit. Larger steps cause longer stalls.
+"""
 
 
 def begin_segment(disk: Disk, header: SegmentHeader, *, has_spare: bool, fill_step_bytes: int) -> AppendFile:
-    """Return the segment's file with its header, both durable.
+    """Create a segment's file, write its header, make both durable and return the file.
 
-    ``has_spare`` says that somebody has made a blank file of its name, durably.
+    ``has_spare`` is true if a zeroed file with the segment's name already exists durably.
 
     Raises:
-        OSError: there is none; a full disk may have free space later.
+        OSError: The segment was not created. If the disk was full, a later attempt may succeed.
     """
     name = segment_name(header.segment)
     file, is_named = _next_file(disk, name, has_spare, fill_step_bytes)
@@ -39,21 +42,21 @@ def begin_segment(disk: Disk, header: SegmentHeader, *, has_spare: bool, fill_st
             disk.sync_folder()
     except OSError:
         file.close()
-        # After a full disk there is a next time; a file with half a header would be in its way.
+        # A file with a partial header would block the retry after a full disk.
         disk.remove(name)
         raise
     return file
 
 
 def _next_file(disk: Disk, name: str, has_spare: bool, fill_step_bytes: int) -> tuple[AppendFile, bool]:
-    """Return the file, and whether its name is durable."""
+    """Return the file and whether its directory entry is durable."""
     try:
         if has_spare:
             with suppress(FileNotFoundError):
                 return _reuse(disk, name, fill_step_bytes), True
         with suppress(FileExistsError):
             return disk.create(name, fill_step_bytes=fill_step_bytes), False
-        # It is there, and nobody has said so yet.
+        # The spare exists, but the worker has not reported it yet.
         return _reuse(disk, name, fill_step_bytes), False
     except CorruptionError as error:
         logger.warning("another file takes the place of a blank one: %s", error)

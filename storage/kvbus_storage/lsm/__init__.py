@@ -1,1 +1,1 @@
-"""The log-structured engine: levels of tables under memtables, and what keeps them in order."""
+"""The LSM-tree engine: memtables, levels of SSTables, flushes and compaction."""

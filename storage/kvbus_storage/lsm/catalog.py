@@ -1,4 +1,4 @@
-"""The tables that count, and the manifest that says so."""
+"""The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_da
 logger = logging.getLogger(__name__)
 
 _MANIFEST_BYTES = 1 << 20
-"""Bytes at which a new manifest is begun, at least: one that began with much may double."""
+"""The minimum size at which the manifest is rolled. A manifest that starts out large may double first."""
 
 
 class Catalog:
-    """All tables, opened; made by :func:`open_catalog`.
+    """The live tables, all open. Use :func:`open_catalog` to create one.
 
-    ``base`` is the log's first segment that counts, ``flushed_lsn`` the newest LSN in the tables, ``applied`` the
-    index up to which each Raft group's entries are in them.
+    ``base`` is the oldest live log segment, and ``flushed_lsn`` is the newest LSN in the tables. ``applied`` maps each
+    Raft group to the index of the last entry whose writes are in the tables.
     """
 
     def __init__(self, disk: Disk, cache: BlockCache, manifest: int, whole: Edit) -> None:
@@ -43,9 +43,9 @@ class Catalog:
         self.base = whole.base
         self.flushed_lsn = whole.flushed_lsn
         self.applied = dict(whole.applied)
-        # Names of files that count no more and that nobody reads; a start removes what is left of them.
+        # Files that are no longer live and have no readers. Recovery deletes any that remain after a restart.
         self.obsolete_files: list[str] = []
-        # The numbers of tables that count no more and are read from all the same.
+        # The numbers of tables that are no longer live but still have readers.
         self._read_still: dict[int, None] = {}
         tables = [(each.level, each.run, open_table_or_damage(disk, each.meta, cache)) for each in whole.added]
         self.levels = Levels().changed(tables, (), whole.guards)
@@ -55,10 +55,10 @@ class Catalog:
         self._first_own = self.next_number = max(numbers, default=0) + 1
 
     def begin(self) -> None:
-        """Start a manifest of this process's own and remove tables that no edit names.
+        """Start a new manifest for this process, and delete the tables that it does not list.
 
         Raises:
-            OSError: the disk is failing.
+            OSError: The disk failed.
         """
         try:
             self._roll()
@@ -69,20 +69,20 @@ class Catalog:
         self.remove_leftovers()
 
     def ensure_manifest(self) -> None:
-        """Start the manifest, if a full disk refused it before.
+        """Start the new manifest if a full disk prevented that earlier.
 
         Raises:
-            OSError: the disk is full or failing.
+            OSError: The disk is full or has failed.
         """
         if self._manifest is None:
             self._roll()
 
     def install(self, edit: Edit) -> None:
-        """Make ``edit`` so: open what it adds, write it to the manifest, then the files that it replaces are obsolete.
+        """Apply a version edit: open its new tables, append it to the manifest and retire the tables that it removes.
 
         Raises:
-            CorruptionError: a table that it adds cannot be read; nothing changed.
-            OSError: the disk is full or failing; nothing changed.
+            CorruptionError: A new table cannot be read. Nothing has changed.
+            OSError: The disk is full or has failed. Nothing has changed.
         """
         tables = {table.number: table for table in self.levels.tables()}
         added = [
@@ -96,16 +96,16 @@ class Catalog:
         if edit.base is not None and edit.flushed_lsn is not None:
             self.base, self.flushed_lsn = edit.base, edit.flushed_lsn
         for number in edit.removed:
-            # Whoever reads from it may have to open its file again.
+            # A reader may have to reopen the file, so it is deleted only after its last reader has finished.
             self._read_still[number] = None
             finalize(tables[number].file, self._is_read_no_more, number).atexit = False
 
     def hide(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> None:
-        """Drop ranges from tables in memory, ``(table number, start, end)``: the log or a later edit says it."""
+        """Apply ``(table number, start, end)`` range deletions in memory. The log or a later edit persists them."""
         self.levels = self.levels.without(hidden)
 
     def take_number(self) -> int:
-        """Return a number that no table and no run has had."""
+        """Allocate a number that no table or run has used."""
         self.next_number += 1
         return self.next_number - 1
 
@@ -115,12 +115,13 @@ class Catalog:
         return [table.number for table in self.levels.tables() if isinstance(table, DamagedTable)]
 
     def remove_leftovers(self) -> None:
-        """Remove the files of tables that do not count, while no job writes any; their numbers are not used again.
+        """Delete orphaned table files, whose numbers are never reused. No job may be writing tables.
 
-        While a table is damaged only those go that this process has written: a person may make use of others.
+        While any table is corrupt, only orphans written by this process are deleted, because an operator may be able to
+        recover data from the others.
 
         Raises:
-            OSError: the disk is full or failing; what is left may be removed later.
+            OSError: The disk is full or has failed. A later call can delete the remaining files.
         """
         known = {table.number for table in self.levels.tables()}.union(self._read_still)
         leftovers = [number for number in _table_numbers(self._disk) if number not in known]
@@ -132,7 +133,7 @@ class Catalog:
         remove_files(self._disk, [table_name(number) for number in leftovers])
 
     def close(self) -> None:
-        """Release all files."""
+        """Close all files."""
         for table in self.levels.tables():
             table.close()
         if self._manifest is not None:
@@ -160,12 +161,12 @@ class Catalog:
         try:
             manifest.cut_back(size_bytes)
         except OSError as error:
-            # No full disk is in the way of that. The edit may be there or not, and nobody may go on with either.
+            # Truncation needs no free space, so this is fatal. It is unknown whether the manifest has the edit.
             raise OSError(EIO, f"the end of the manifest is unknown: {error}") from error
 
     def _roll(self) -> None:
         manifest = write_manifest(self._disk, self._number + 1, self._everything())
-        # From here on it is whole, and not to be written anew: it may be the only one.
+        # The new manifest is complete and may become the only one, so its number must not be written again.
         self._number += 1
         try:
             make_only(self._disk, self._number)
@@ -193,18 +194,18 @@ def _table_numbers(disk: Disk) -> list[int]:
 
 
 def remove_files(disk: Disk, names: Iterable[str]) -> None:
-    """Remove files, where they are still there."""
+    """Delete files, ignoring those that do not exist."""
     for name in names:
         with suppress(FileNotFoundError):
             disk.remove(name)
 
 
 def open_catalog(disk: Disk, cache: BlockCache, first_base: Callable[[], int]) -> Catalog:
-    """Read the manifest and open the tables that it names; ``first_base`` is asked where there is none.
+    """Read the manifest and open its tables. If there is no manifest, ``first_base`` supplies the log base.
 
     Raises:
-        CorruptionError: the manifest or a table is damaged or missing.
-        ConfigError: a newer kvbus wrote one of them.
+        CorruptionError: The manifest is corrupt or missing, or a table is missing.
+        ConfigError: A newer version of kvbus wrote the manifest or a table.
     """
     number, edits = read_manifest(disk)
     try:

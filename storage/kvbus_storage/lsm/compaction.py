@@ -1,4 +1,4 @@
-"""Compaction: from overlapping tables to fewer ones, in a worker; a function from files to files."""
+"""The compaction job, which merges overlapping tables. It runs in the worker and uses only files."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ from kvbus_storage.tombstone import REMOVED
 
 _READ_BYTES = 128 << 10
 _READ_BLOCKS = 64
-"""At most in a read: well compressed, many more fit into its bytes, and each run has one in memory."""
+"""The maximum number of blocks per read.
+
+Many more highly compressed blocks would fit in ``_READ_BYTES``, and each input run keeps one read in memory.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
-    """A table and the ranges of keys in it that were dropped."""
+    """An input table and its deleted key ranges."""
 
     number: int
     hidden: tuple[tuple[bytes, bytes], ...]
@@ -31,9 +34,10 @@ class Input:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionTask:
-    """``runs`` are the inputs, the newest run first, the tables of each in the order of their keys.
+    """The arguments of a compaction job.
 
-    ``drops_removals`` says that nothing older can hold any of their keys, so that removals need not be kept.
+    ``runs`` lists the input runs, newest first, each with its tables in key order. ``drops_removals`` is true if no
+    older table can contain any of the input keys, so that tombstones can be dropped.
     """
 
     disk: Disk
@@ -46,8 +50,8 @@ def compact(task: CompactionTask) -> list[TableMeta]:
     """Merge the inputs into new tables.
 
     Raises:
-        CorruptionError: an input is damaged.
-        OSError: the disk is full or failing.
+        CorruptionError: An input table is corrupt.
+        OSError: The disk is full or has failed.
     """
     chunks: Iterable[Chunk] = merge([_run(task.disk, run, task.output.give_way) for run in task.runs])
     if task.drops_removals:
@@ -56,10 +60,10 @@ def compact(task: CompactionTask) -> list[TableMeta]:
 
 
 def table_chunks(file: ReadFile, index: Index, name: str) -> Iterator[Chunk]:
-    """Yield a table's entries in order, some blocks at a time.
+    """Yield a table's entries in key order, several blocks at a time.
 
     Raises:
-        CorruptionError: a block is damaged.
+        CorruptionError: A block is corrupt.
     """
     bounds, blocks = index.bounds, len(index.separators)
     first = 0
@@ -83,7 +87,7 @@ def _open(disk: Disk, name: str) -> ReadFile:
     try:
         return disk.open(name)
     except FileNotFoundError as error:
-        # A manifest names it, and nothing of the engine's removes what a job reads.
+        # This is corruption, because the manifest lists the table and the engine never deletes a job's inputs.
         raise CorruptionError("the table is missing", name, 0) from error
 
 

@@ -1,7 +1,10 @@
-"""What to compact next: a bounded part of the level whose size is furthest over its target, or removed keys. Pure.
+"""The compaction picker for levelled compaction. This module performs no I/O.
 
-Level 0 is picked by its depth, the number of runs that lie over each other between two guards. So one compaction takes
-what lies between two guards, never the whole of level 1, and of many runs the oldest.
+The picker chooses a bounded part of the level that is furthest above its target size, or tables with many tombstones.
+
+Guards are keys that divide levels 0 and 1 into intervals. Level 0 is scored by its depth, which is the number of runs
+that overlap in one interval. A compaction from level 0 therefore takes one interval rather than all of level 1. If the
+interval has many runs, it takes the oldest.
 """
 
 from __future__ import annotations
@@ -17,18 +20,24 @@ from kvbus_storage.table.table import Table
 
 _GUARDS_A_LEVEL = 4
 _ENTRIES_A_REMOVAL = 16
-"""Entries that may be rewritten to bring one removed key a level down: about what any write costs there. So up to about
-a 16th of a level may be there for nothing."""
+"""The number of entries that may be rewritten to move one tombstone down a level.
+
+This is roughly the write amplification of any write at that level. Up to about 1/16 of a level may be garbage.
+"""
 _RUNS_AT_ONCE = 4
-"""Times ``level0_runs`` that one compaction reads: a block of each is in memory, and a flush waits meanwhile."""
+"""The maximum number of level 0 runs in one compaction, as a multiple of ``level0_runs``.
+
+The limit exists because each run keeps a block in memory, and flushes wait for the compaction.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compaction:
-    """``runs`` are the inputs, newest first; what they become belongs to level ``to``.
+    """A picked compaction. ``runs`` lists the inputs, newest first, and ``to`` is the output level.
 
-    ``drops_removals`` says that no table outside can hold an older state of any of their keys. ``moves`` says that the
-    one input can go to ``to`` as it is. ``removals`` counts the removed keys that leave the levels above ``to``.
+    ``drops_removals`` is true if no other table can contain an older version of any input key. ``moves`` is true for a
+    trivial move, in which the only input table changes level without being rewritten. ``removals`` is the number of
+    tombstones that leave the levels above ``to``.
     """
 
     runs: list[list[Table]]
@@ -40,37 +49,38 @@ class Compaction:
 
     @property
     def tables(self) -> list[Table]:
-        """All inputs."""
+        """All input tables."""
         return [table for run in self.runs for table in run]
 
 
 class Order:
-    """An order to bring everything down into the deepest level in use, one level after the other.
+    """A manual compaction, which moves all data into the deepest non-empty level, one level at a time.
 
-    Of each level it takes the tables that it finds there when it comes to it: it ends although writes go on.
+    It takes only the tables that a level has when the compaction reaches it, so it finishes even under continuous
+    writes.
     """
 
     def __init__(self) -> None:
         self._found: dict[int, frozenset[int]] = {}
 
     def tables(self, levels: Levels, level: int) -> frozenset[int]:
-        """Return the numbers of the tables that it still has to take from ``level``."""
+        """Return the numbers of the tables in ``level`` that remain to be compacted."""
         here = frozenset(table.number for run in levels.level(level) for table in run.tables)
         return here & self._found.setdefault(level, here)
 
 
 class Picker:
-    """Picks compactions; it goes round each level's keys, so that all of them have their turn."""
+    """Picks compactions, rotating through the key range of each level so that every table is eventually chosen."""
 
     def __init__(self, options: EngineOptions) -> None:
         self._options = options
         self._cursors = [b""] * LEVELS
 
     def pick(self, levels: Levels, avoid: Collection[int] = (), order: Order | None = None) -> Compaction | None:
-        """Return what to compact next, without the tables whose numbers ``avoid`` holds; None where nothing is due.
+        """Return the next compaction that involves none of the table numbers in ``avoid``, or None if none is due.
 
-        What ``order`` calls for comes after the levels that are too large, then removed keys where they are many, and
-        dropped keys that lie in tables last.
+        Oversized levels have the highest priority. They are followed by the manual compaction ``order``, then by tables
+        with many tombstones, and finally by tables with deleted ranges.
         """
         due = [level for score, level in sorted(self._scores(levels), reverse=True) if score >= 1]
         for level in due:
@@ -88,9 +98,9 @@ class Picker:
                 yield from (each for each in self._candidates(levels, level, avoid) if _meets(each.tables, wanted))
 
     def _with_many_removals(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
-        """Yield what brings removed keys down, towards what they hide, where they are many beside what it rewrites.
+        """Yield compactions that push tombstones down a level, if they are a large enough share of the input.
 
-        They vanish where nothing older is left below, so that it ends: none goes down more often than there are levels.
+        This terminates, because a tombstone moves at most once per level and is dropped when no older data is below it.
         """
         for level in range(LEVELS - 1):
             tables = [
@@ -107,7 +117,7 @@ class Picker:
         return (candidate for candidate in candidates if not _meets(candidate.tables, avoid))
 
     def depth(self, levels: Levels, avoid: Collection[int] = ()) -> int:
-        """Return the most runs of level 0 that lie over each other, without one between them to be avoided."""
+        """Return the maximum number of overlapping level 0 runs that are not separated by a table in ``avoid``."""
         depths = [0] * (len(levels.guards) + 1)
         deepest = 0
         for run in levels.level(0):
@@ -130,7 +140,7 @@ class Picker:
         return scores
 
     def _intervals(self, levels: Levels) -> list[tuple[int, int, int]]:
-        """Return the depth between two guards, the bytes there, and the interval's number, of each."""
+        """Return ``(depth, bytes, interval number)`` for each guard interval of level 0."""
         depths = [0] * (len(levels.guards) + 1)
         sizes = [0] * (len(levels.guards) + 1)
         for run in levels.level(0):
@@ -144,16 +154,17 @@ class Picker:
         return list(zip(depths, sizes, range(len(depths)), strict=True))
 
     def _depths(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
-        """Yield what lies between two guards of level 0 and below it, the deepest first, of many runs the oldest.
+        """Yield a level 0 compaction for each guard interval, deepest interval first.
 
-        Where tables to avoid are in the way, the runs above, between or below them are put together within level 0.
+        Each includes the overlapping level 1 tables. If an interval has many runs, only the oldest are taken. If tables
+        in ``avoid`` block the compaction, the longest unblocked sequence of runs is merged within level 0 instead.
         """
         guards, runs = levels.guards, levels.level(0)
         for depth, _, interval in sorted(self._intervals(levels), reverse=True):
             if not depth:
                 return
             chosen = [[table for table in run.tables if interval in _reach(guards, table)] for run in runs]
-            # A table that was cut before a guard came reaches further, and so must whatever overlaps it.
+            # A table that predates a guard can span several intervals, so include all tables that overlap it.
             while (wider := _overlapping(runs, chosen)) != chosen:
                 chosen = wider
             there = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
@@ -170,7 +181,7 @@ class Picker:
                 yield Compaction(runs=inputs, to=0, run=longest[0][0], drops_removals=False, moves=False)
 
     def _tables(self, levels: Levels, level: int) -> Iterator[Compaction]:
-        """Yield each table of a level with what lies below it, going on after the one that was asked for last."""
+        """Yield a compaction for each table in ``level``, starting after the table that was yielded last."""
         (run,) = levels.level(level)
         begin = bisect_right([table.first_key for table in run.tables], self._cursors[level])
         for table in (*run.tables[begin:], *run.tables[:begin]):
@@ -193,10 +204,11 @@ class Picker:
 
 
 def fitting_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
-    """Return the keys at which levels 0 and 1 are to be cut from now on.
+    """Return the guards at which new tables in levels 0 and 1 should be split.
 
-    No interval of level 1 holds much over ``guard_bytes``. There are at most four times as many as a full level 1 calls
-    for: those go first that have the least between their neighbours, as after a load that went on to other keys.
+    No interval of level 1 holds much more than ``guard_bytes``. The number of guards is limited to four times the
+    number that a full level 1 needs. Beyond that limit, the guards with the least data in their two adjacent intervals
+    are removed first. Such guards arise when the workload moves to other keys.
     """
     found = list(levels.guards)
     for run in levels.level(1):
@@ -223,7 +235,7 @@ def fitting_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
 
 
 def _with_dropped_keys(levels: Levels, avoid: Collection[int]) -> Compaction | None:
-    """Return a table of level 1 or below that dropped keys are still in, to be written without them."""
+    """Return a compaction that rewrites one table in level 1 or deeper without its deleted ranges, or None."""
     for run in levels.runs:
         for table in run.tables if run.level else ():
             if table.hidden and table.number not in avoid:
@@ -233,17 +245,17 @@ def _with_dropped_keys(levels: Levels, avoid: Collection[int]) -> Compaction | N
 
 
 def _are_many(removals: int, *tables: Table) -> bool:
-    """Say whether it is worth rewriting ``tables`` to bring so many removed keys a level down."""
+    """Return whether moving ``removals`` tombstones down a level justifies rewriting ``tables``."""
     return removals * _ENTRIES_A_REMOVAL >= sum(table.meta.entries for table in tables)
 
 
 def _older(levels: Levels, level: int, first: bytes, last: bytes) -> bool:
-    """Say whether a table below ``level`` may hold an older state of keys from ``first`` to ``last``."""
+    """Return whether a level deeper than ``level`` may contain keys from ``first`` to ``last``."""
     return any(run.level > level and run.overlapping(first, last) for run in levels.runs)
 
 
 def _reach(guards: Sequence[bytes], table: Table) -> range:
-    """Return the numbers of the intervals between guards that a table has keys in, or between keys."""
+    """Return the numbers of the guard intervals that the table's key range overlaps."""
     return range(bisect_right(guards, table.first_key), bisect_right(guards, table.last_key) + 1)
 
 

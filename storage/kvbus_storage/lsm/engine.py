@@ -1,8 +1,8 @@
-"""The log-structured engine: a commit log and memtables in front of levels of tables.
+"""The LSM-tree engine, which consists of a commit log, memtables and levels of SSTables.
 
-Reads look for a key in the active memtable, the frozen ones, the row cache, and the tables. A memtable that is full is
-frozen together with its log segment, and a worker writes the table out of the segment; then its records go to the row
-cache, if its keys were written again and again.
+A read searches the active memtable, the frozen (immutable) memtables, the row cache and the tables, in that order. A
+full memtable is frozen together with its log segment, and a worker builds tables from the segment. If the memtable's
+keys were frequently overwritten, its records then move to the row cache.
 """
 
 from __future__ import annotations
@@ -37,16 +37,19 @@ from kvbus_storage.tombstone import REMOVED
 
 _LEAST_CACHE_BYTES = 1 << 20
 _MOST_SEGMENTS = 32
-"""Log segments that one memtable is in before it is flushed: each start leaves one, whatever is in it."""
+"""A memtable is flushed when it spans more log segments than this. Every restart adds a segment, however small."""
 _LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
-"""How many records of a flushed memtable go to the row cache at a commit."""
+"""Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
 _FREED_FOR_EACH_BYTE = 4
-"""A small record takes several times the bytes in memory that it takes in the log: Python's heads around it."""
+"""Python's object overhead makes a small record several times larger in memory than in the log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
-    """What a recovery found. ``segments`` hold what is in the active memtable; no flush covers ``drops``."""
+    """The result of recovery.
+
+    ``segments`` lists the log segments that back the active memtable. ``drops`` lists the unflushed range deletions.
+    """
 
     tail: LogTail
     segments: tuple[tuple[int, int], ...]
@@ -58,7 +61,7 @@ class Recovered:
 
 
 class LsmEngine(LoggedEngine[CommitLog]):
-    """An :class:`~kvbus.ports.engine.Engine` over memtables, a commit log and tables; made by :func:`open_lsm`."""
+    """The LSM-tree implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_lsm` to create one."""
 
     __slots__ = (
         "_cache",
@@ -96,7 +99,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             disk, options, worker, self._log, self._memtables, self._catalog, self._raft, clock=clock
         )
         self._maintenance.drops += recovered.drops
-        # Segments that hold what is in the active memtable, but for the open one.
+        # The closed segments that back the active memtable.
         self._segments = recovered.segments
         frozen = self._memtables.frozen
         flushed_lsn = frozen[0].lsn if frozen else self._catalog.flushed_lsn
@@ -119,7 +122,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return None if record is REMOVED else record
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, in order, None where there is none."""
+        """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.refuse()
         memtables = self._memtables
@@ -134,7 +137,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return [None if record is REMOVED else record for record in found] if memtables.has_removals else found
 
     def explain(self, key: bytes) -> ReadPath:
-        """Return the way of a read of ``key``, as it would be now (see the port)."""
+        """Return the path that a read of ``key`` would currently take."""
         if self._memtables.get(key) is not None:
             return ReadPath(memtable="hit", blooms=[], sstables=[])
         return self._catalog.levels.explain(key)
@@ -146,7 +149,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log (see the port)."""
+        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log."""
         log = self._log
         if not log.running or log.read_only:
             log.check_writable()
@@ -154,14 +157,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return log.add(Kind.RECORD, encode_batch(keys, records) if encoded is None else encoded, undo)
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Remove ``keys`` and queue that for the log (see the port)."""
+        """Write tombstones for ``keys`` and queue the deletion for the log."""
         self._log.check_writable()
         undo = self._memtables.active.remove(keys)
         self._row_cache.forget(keys)
         return self._log.add(Kind.PURGE, encode_keys(keys), undo)
 
     def commit(self) -> Lsn:
-        """Write and, as the durability setting says, sync all queued batches; return the new ``durable_lsn``."""
+        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         durable = self._log.commit(self._tidy_memory)
         if self._log.is_segment_full or self._memtables.active.memory_bytes >= self._options.memtable_bytes:
             self._freeze()
@@ -178,25 +181,25 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return scan_all(memtables.newest_first(), self._catalog.levels, start, end)
 
     def snapshot(self) -> View:
-        """Return what there is now, to be read later; what is in memory is copied."""
+        """Return a point-in-time snapshot. This copies the active memtable."""
         if not self._log.running:
             self._log.refuse()
         return View(self._log.applied_lsn, self._memtables.snapshot(), self._catalog.levels, self._probes)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Remove all keys from ``start`` up to ``end``, at once and durably (see the port)."""
+        """Delete all keys with ``start <= key < end``, immediately and durably."""
         self._log.check_writable()
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
         self.commit()
-        # The manifest will say it, too, and must not know more than the log.
+        # The manifest will also record the deletion, and it must never be ahead of the log.
         self._log.sync()
         self._maintenance.drop(Drop(lsn, start, end))
         self._row_cache.clear()
         return lsn
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
-        """Take finished tables into ranges of keys that are empty (see the port)."""
+        """Ingest external table files into key ranges that are empty, and call ``done`` with the outcome."""
         self._log.check_writable()
         if not files:
             done(None)
@@ -214,16 +217,16 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self.flush()
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Have ``act`` called when a memtable or its segment is full: it is to call :meth:`flush_due` soon."""
+        """Register a callback for when a memtable or its segment is full. It must call :meth:`flush_due` soon."""
         self._on_full = act
 
     @property
     def rest_seconds(self) -> float:
-        """How long to wait with further writes after a commit: 0 unless the worker has fallen behind."""
+        """The time that writers should pause after a commit. It is 0 unless the worker has fallen behind."""
         return self._maintenance.pace.rest_seconds
 
     def flush_due(self) -> bool:
-        """Commit, freeze the memtable when its segment is old, and let the worker flush what waits."""
+        """Commit, freeze the memtable if its segment is old, and return whether a flush was started."""
         self.commit()
         is_old = self._log.is_old(has_closed=bool(self._segments), removals=self._memtables.active.removals)
         if is_old or len(self._segments) > _MOST_SEGMENTS:
@@ -231,13 +234,13 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return self._maintenance.flush_next()
 
     def flush(self) -> None:
-        """Commit, and let all that is in memory be flushed as soon as the worker can."""
+        """Commit, and schedule a flush of all memtables."""
         self.commit()
         self._freeze()
         self._maintenance.flush_next()
 
     def compact_due(self) -> bool:
-        """Let the worker do the most urgent compaction, if one is due and it is idle; say whether there is one."""
+        """Start the most urgent file deletion, ingestion or compaction, and return whether a job was started."""
         if not self._log.running:
             self._log.refuse()
         if self._maintenance.must_flush_first and self._log.applied_lsn == self._log.last_lsn:
@@ -246,13 +249,16 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return self._maintenance.tidy_next()
 
     def compact(self) -> None:
-        """Have all tables that there are compacted into one level, a bounded part at a time."""
+        """Start a manual compaction of all existing tables into one level. It runs in bounded steps."""
         self._maintenance.order = Order()
         self._maintenance.pace.call_for_compactions()
         self.compact_due()
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters; times in microseconds, ``read_only`` 0 or 1, ``keys`` an upper bound."""
+        """Return gauges and counters.
+
+        Times are in microseconds, ``read_only`` is 0 or 1, and ``keys`` is an upper bound.
+        """
         memtables, levels, maintenance = self._memtables, self._catalog.levels, self._maintenance
         in_tables = sum(table.meta.entries for table in levels.tables())
         waiting = memtables.frozen
@@ -287,18 +293,18 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return found | self._log.stats()
 
     def close(self) -> None:
-        """Commit, seal the log, release the files and take no more calls; a second close does nothing."""
+        """Commit, seal the log and close all files. Further calls are rejected, but closing is idempotent."""
         try:
             self._log.close()
         finally:
             self._catalog.close()
 
     def _freeze(self) -> None:
-        """Seal the log's segment and give the writes a new memtable; nothing may be queued."""
+        """Rotate the log segment and switch to a new memtable. No batches may be queued."""
         if self._log.has_records:
             self._segments = (*self._segments, self._log.turn())
         elif self._segments and not self._log.segment_bytes:
-            # The segments that a start found are closed; one must follow them before they may go.
+            # Recovered segments are already closed, but they cannot be deleted until a newer segment exists.
             self._log.turn()
         if self._segments:
             self._memtables.freeze(self._segments, self._log.last_lsn, self._raft.applied())
@@ -309,16 +315,16 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
         active = self._memtables.active
         known = len(active)
-        # What the caller knows may lie below the active memtable, which must know what it held itself.
+        # The caller's previous records may come from older layers, but undo needs this memtable's own entries.
         undo = active.put(keys, records)
         if len(active) > known:
             self._row_cache.forget(keys)
         return undo
 
     def _tidy_memory(self, added_bytes: int) -> None:
-        """Prepare scans, move records from the memtable that was flushed to the row cache, and free what nobody reads.
+        """Index new keys for scans, move flushed records to the row cache, and free unused memtables.
 
-        A commit of ``added_bytes`` does a share of it that is little beside its own work.
+        The work is incremental. Each call does little compared with the cost of committing ``added_bytes``.
         """
         memtables = self._memtables
         memtables.active.group_new_keys()
@@ -332,7 +338,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             memtables.free_bytes(_FREED_FOR_EACH_BYTE * added_bytes)
 
     def _find_below(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, of which no memtable knows, in order, and keep some in the row cache."""
+        """Look up ``keys``, which are in no memtable, in the row cache and the tables. Cache some of the results."""
         records = list(map(self._row_cache.get, keys))
         levels, probes = self._catalog.levels, self._probes
         if None not in records or not levels.runs:
@@ -352,7 +358,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self._memtables.free_bytes(2 * kept_bytes)
 
     def _share_memory(self) -> None:
-        """Share the memory out, by what filters, indexes and memtables that wait leave of it."""
+        """Resize the block cache and the row cache to fit the memory left by filters, indexes and older memtables."""
         options = self._options
         left = options.tables_bytes - self._tables_memory()
         self._cache.resize(max(left, _LEAST_CACHE_BYTES))

@@ -1,4 +1,7 @@
-"""Flush: from sealed segments of the log to tables, in a worker that reads the files and not the node's memory."""
+"""The flush job, which builds tables from closed log segments.
+
+It runs in the worker, and reads the segment files instead of the node's memtable.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _CHUNK_KEYS = 4096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlushTask:
-    """``segments`` are the numbers of the sealed ones, in order, and where their records end."""
+    """The arguments of a flush job. ``segments`` lists each closed segment's number and end offset, in order."""
 
     disk: Disk
     segments: Sequence[tuple[int, int]]
@@ -35,11 +38,11 @@ class FlushTask:
 
 
 def flush(task: FlushTask) -> list[TableMeta]:
-    """Write what the segments hold as tables.
+    """Write the contents of the segments as tables.
 
     Raises:
-        CorruptionError: a segment does not read as it was written.
-        OSError: the disk is full or failing.
+        CorruptionError: A segment is corrupt.
+        OSError: The disk is full or has failed.
     """
     newest = Newest()
     for segment, end in reversed(task.segments):
@@ -48,7 +51,7 @@ def flush(task: FlushTask) -> list[TableMeta]:
 
 
 def in_chunks(records: dict[bytes, bytes]) -> Iterator[Chunk]:
-    """Yield the items of ``records`` in the order of their keys."""
+    """Yield the items of ``records`` in chunks, in key order."""
     keys = sorted(records)
     for begin in range(0, len(keys), _CHUNK_KEYS):
         part = keys[begin : begin + _CHUNK_KEYS]
@@ -56,9 +59,9 @@ def in_chunks(records: dict[bytes, bytes]) -> Iterator[Chunk]:
 
 
 class Newest:
-    """What stands at each key in the end, learnt from log records that come the newest first.
+    """Collects the latest record of each key from log records that are supplied newest first.
 
-    So what was replaced is passed over: of a key that was written again and again only the last record is read.
+    Reading in this order lets the flush skip overwritten records.
     """
 
     def __init__(self) -> None:
@@ -66,10 +69,10 @@ class Newest:
         self._dropped: list[tuple[bytes, bytes]] = []
 
     def take(self, record: LogRecord) -> None:
-        """Take note of an older record than those before.
+        """Add a log record, which must be older than all records added so far.
 
         Raises:
-            FormatError: the payload is not what its kind says.
+            FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RECORD:
             self._take_batch(record.payload, 0)
@@ -88,11 +91,11 @@ class Newest:
         fresh = self._fresh(keys)
         if fresh:
             records = decode_batch_records(payload, records_at, len(keys))
-            # Of a key that comes twice the last record counts.
+            # If a key appears twice in a batch, its last record wins.
             self.records.update(pair for pair in zip(keys, records, strict=True) if pair[0] in fresh)
 
     def _fresh(self, keys: list[bytes]) -> set[bytes]:
-        """Return those of ``keys`` of which nothing newer says what stands there."""
+        """Return the ``keys`` that no newer log record has overwritten or deleted."""
         fresh = set(keys).difference(self.records)
         for start, end in self._dropped:
             if not fresh:

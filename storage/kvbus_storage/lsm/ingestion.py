@@ -1,4 +1,4 @@
-"""Ingestion: finished tables from elsewhere become tables of this engine, in a worker that checks every block."""
+"""Ingestion of external table files. The worker verifies every block and rewrites the files as engine tables."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from kvbus_storage.table.writer import TableMeta
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ingestion:
-    """``files`` that wait; ``done`` is told the outcome.
+    """A request to ingest ``files``. ``done`` is called with the outcome.
 
-    ``ranges`` are the first and the last key of each, and ``is_free`` says whether there are no keys there.
+    ``ranges`` has the first and last key of each file. ``is_free`` returns whether those ranges are empty.
     """
 
     files: Sequence[str]
@@ -30,7 +30,7 @@ class Ingestion:
 
 
 class Ingestions:
-    """Ingestions that wait for the worker, in order."""
+    """The queue of ingestion requests that are waiting for the worker."""
 
     def __init__(self) -> None:
         self._waiting: deque[Ingestion] = deque()
@@ -39,16 +39,18 @@ class Ingestions:
         return len(self._waiting)
 
     def add(self, ingestion: Ingestion) -> None:
-        """Let one wait."""
         self._waiting.append(ingestion)
 
     def ranges(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the first and the last key of each file that waits."""
+        """Yield the first and last key of each queued file."""
         for ingestion in self._waiting:
             yield from ingestion.ranges
 
     def take(self) -> Ingestion | None:
-        """Return the next one; None where there are keys in its way, or none can say, which it is told."""
+        """Dequeue and return the next request.
+
+        If its key ranges are not empty or cannot be read, fail the request and return None.
+        """
         ingestion = self._waiting.popleft()
         try:
             if ingestion.is_free():
@@ -61,7 +63,7 @@ class Ingestions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IngestTask:
-    """``files`` are tables under names of their own, in the order of their keys, which do not overlap."""
+    """The arguments of an ingestion job. ``files`` lists external, non-overlapping tables in key order."""
 
     disk: Disk
     files: Sequence[str]
@@ -69,21 +71,21 @@ class IngestTask:
 
 
 def ingest(task: IngestTask) -> list[TableMeta]:
-    """Write what the files hold as tables of the engine.
+    """Rewrite the external files as tables of the engine.
 
     Raises:
-        CorruptionError: a file is damaged.
-        OSError: a file is missing, or the disk is full or failing.
+        CorruptionError: A file is corrupt.
+        OSError: A file is missing, or the disk is full or has failed.
     """
     return write_tables(task.disk, _chunks(task.disk, task.files), task.output)
 
 
 def key_range(disk: Disk, name: str) -> tuple[bytes, bytes]:
-    """Return the first and the last key of a table file.
+    """Return the first and last key of a table file.
 
     Raises:
-        CorruptionError: its footer or index is damaged.
-        FileNotFoundError: there is no such file.
+        CorruptionError: The footer or the index is corrupt.
+        FileNotFoundError: The file does not exist.
     """
     file = disk.open(name)
     try:

@@ -1,4 +1,4 @@
-"""Making what jobs have written count, and telling failures that may pass from those that end the engine."""
+"""Installation of background job results, and classification of failures as transient or fatal."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ logger = logging.getLogger(__name__)
 
 
 class Installer:
-    """Changes which tables count. ``failures`` counts jobs and edits that failed.
+    """Applies version edits to the catalog. ``failures`` counts the failed jobs and edits.
 
-    ``is_busy`` is true while the worker writes tables: those are no leftovers.
+    ``is_busy`` is true while the worker runs a job, whose output tables must not be mistaken for orphans.
     """
 
     def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Pace) -> None:
@@ -33,20 +33,20 @@ class Installer:
         self._has_leftovers = False
 
     def is_ready(self) -> bool:
-        """Do what a full disk was in the way of before, and say whether the next job may begin.
+        """Retry the work that a full disk prevented, and return whether the next job may start.
 
-        No table is written without a manifest: a start would take tables that none names for damage.
+        No table is written before a manifest exists, because recovery treats tables without a manifest as corruption.
         """
         if self._has_leftovers:
             self.remove_leftovers()
         return not self._has_leftovers and self.guarded(self._catalog.ensure_manifest) is None
 
     def install(self, edit: Edit) -> None:
-        """Make an edit so, and the guards fit the tables that there are now, if there is free space for that.
+        """Apply an edit, and then update the guards to fit the new tables if disk space allows.
 
         Raises:
-            CorruptionError: a table that it adds cannot be read.
-            OSError: the disk is full or failing.
+            CorruptionError: A new table cannot be read.
+            OSError: The disk is full or has failed.
         """
         self._catalog.install(edit)
         guards = fitting_guards(self._catalog.levels, self._options)
@@ -59,15 +59,15 @@ class Installer:
                 self._pace.found_no_space()
 
     def guarded(self, act: Callable[[], None]) -> Exception | None:
-        """Act; return what was in the way, where a later try may succeed.
+        """Call ``act``. Return its error if the failure is transient, or None on success.
 
         Raises:
-            OSError: the disk is failing; the engine takes no more.
+            OSError: The disk failed. The engine has stopped.
         """
         try:
             act()
         except CorruptionError as error:
-            # What the worker has just written does not read: the disk may do better next time.
+            # The worker's new output is unreadable, but writing it again may succeed.
             self.failed("install", error)
             return error
         except ReadOnly as error:
@@ -81,31 +81,31 @@ class Installer:
         return None
 
     def failed(self, what: str, error: Exception) -> None:
-        """Take note of a failure that may pass.
+        """Record a failure, and clean up so that the operation can be retried.
 
         Raises:
-            Exception: ``error``, which will not pass.
+            Exception: ``error`` is raised again if it is not transient.
         """
         self.failures += 1
         if isinstance(error, OSError) and not isinstance(error, (FileExistsError, FileNotFoundError)):
             if not is_lack_of_space(error):
                 self._log.stop(error)
                 raise error
-            # Writes go on as long as the log itself has free space.
+            # Writes continue as long as there is space for the log itself.
             self._pace.found_no_space()
         elif not isinstance(error, (WorkerDied, CorruptionError, FileExistsError, FileNotFoundError)):
             raise error
         if isinstance(error, FileExistsError):
-            # What has the name of the next table may not be a file that can be removed.
+            # Skip the next table number, because the directory entry with that name may be impossible to delete.
             self._catalog.take_number()
         logger.warning("%s failed and will be tried again: %s", what, error)
         self.remove_leftovers()
 
     def remove_leftovers(self) -> None:
-        """Remove what a job that failed has written, now or before the next job.
+        """Delete the output of a failed job, either now or before the next job starts.
 
         Raises:
-            OSError: the disk is failing; the engine takes no more.
+            OSError: The disk failed. The engine has stopped.
         """
         self._has_leftovers = True
         if self.is_busy:

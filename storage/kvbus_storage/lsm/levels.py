@@ -1,7 +1,7 @@
-"""Which tables there are and who lies above whom: level 0 has runs, newest first, each other level is one run.
+"""The levels of the LSM tree.
 
-A run's tables are in the order of their keys and do not overlap. A key's newest state is in the first run that holds
-it.
+Level 0 consists of sorted runs, newest first. Every other level is a single run. The tables of a run are in key order
+and do not overlap. The first run that contains a key has its newest version.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from kvbus_storage.table.format import table_name
 from kvbus_storage.table.table import Table
 
 LEVELS = 7
-"""Level 6 holds what the levels above it do not: a million times level 1 with the usual ratio of ten."""
+"""The number of levels. Level 6 is the last one and has no size limit."""
 
 
 class Run:
-    """Tables that do not overlap, in the order of their keys. ``number`` tells runs of level 0 apart."""
+    """A sorted run of non-overlapping tables. ``number`` distinguishes the runs of level 0."""
 
     __slots__ = ("first_keys", "last_keys", "level", "number", "tables")
 
@@ -34,22 +34,22 @@ class Run:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all its files."""
+        """The total size of the run's files."""
         return sum(table.meta.size_bytes for table in self.tables)
 
     def table_of(self, key: bytes) -> Table | None:
-        """Return the table whose keys reach over ``key``, or None."""
+        """Return the table whose key range contains ``key``, or None."""
         index = bisect_left(self.last_keys, key)
         if index < len(self.tables) and self.tables[index].first_key <= key:
             return self.tables[index]
         return None
 
     def overlapping(self, first: bytes, last: bytes) -> list[Table]:
-        """Return the tables that hold keys between ``first`` and ``last``, both included."""
+        """Return the tables whose key ranges overlap ``first`` to ``last``, inclusive."""
         return self.tables[bisect_left(self.last_keys, first) : bisect_right(self.first_keys, last)]
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Chunk]:
-        """Yield the entries with ``start <= key < end`` in order, dropped ranges left out."""
+        """Yield the entries with ``start <= key < end`` in order, omitting deleted ranges."""
         for table in self.tables[bisect_left(self.last_keys, start) :]:
             if table.first_key >= end:
                 return
@@ -59,7 +59,7 @@ class Run:
 
 @dataclass(slots=True)
 class Probes:
-    """What looking for keys in tables took: filters asked, those that said "maybe", and those that were wrong."""
+    """Bloom filter statistics: the numbers of lookups, positive results and false positives."""
 
     filters: int = 0
     maybes: int = 0
@@ -68,35 +68,34 @@ class Probes:
 
 @dataclass(frozen=True, slots=True)
 class Levels:
-    """All tables at one time; never changed, so that a scan or a snapshot can hold on to it.
+    """An immutable set of tables, like LevelDB's ``Version``. Scans and snapshots keep a reference to it.
 
-    ``runs`` is the order in which a key is looked for. ``guards`` are the keys at which tables are cut.
+    ``runs`` is in lookup order. ``guards`` lists the keys at which tables are split.
     """
 
     runs: tuple[Run, ...] = ()
     guards: tuple[bytes, ...] = ()
 
     def tables(self) -> Iterator[Table]:
-        """Yield every table."""
         for run in self.runs:
             yield from run.tables
 
     def sizes(self) -> dict[int, int]:
-        """Return the bytes of each level's files."""
+        """Return the total file size of each level."""
         found = dict.fromkeys(range(LEVELS), 0)
         for run in self.runs:
             found[run.level] += run.size_bytes
         return found
 
     def level(self, level: int) -> list[Run]:
-        """Return the runs of a level, newest first; none or one of each but level 0."""
+        """Return the runs of a level, newest first. Only level 0 can have more than one."""
         return [run for run in self.runs if run.level == level]
 
     def find(self, key: bytes, probes: Probes) -> bytes | None:
-        """Return what stands at ``key``: a record, REMOVED, or None.
+        """Return the record at ``key``, REMOVED for a tombstone, or None.
 
         Raises:
-            CorruptionError: a block is damaged.
+            CorruptionError: A block is corrupt.
         """
         hashed = hash_key(key)
         for run in self.runs:
@@ -120,10 +119,10 @@ class Levels:
         return None
 
     def explain(self, key: bytes) -> ReadPath:
-        """Return the way of :meth:`find`, without a trace of it in the cache.
+        """Return the path that :meth:`find` would take, without changing the block cache.
 
         Raises:
-            CorruptionError: a block is damaged.
+            CorruptionError: A block is corrupt.
         """
         path = ReadPath(memtable="miss", blooms=[], sstables=[])
         hashed = hash_key(key)
@@ -151,11 +150,11 @@ class Levels:
         return path
 
     def scan(self, start: bytes, end: bytes) -> list[Iterator[Chunk]]:
-        """Return what each run holds between two keys, newest run first."""
+        """Return an iterator over the key range for each run, newest run first."""
         return [run.scan(start, end) for run in self.runs]
 
     def without(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> Levels:
-        """Return the levels with ranges dropped from tables: ``(table number, start, end)``."""
+        """Return a copy with the ``(table number, start, end)`` range deletions applied."""
         places = {table.number: (run.level, run.number, table) for run in self.runs for table in run.tables}
         for number, start, end in hidden:
             if number in places:
@@ -168,9 +167,10 @@ class Levels:
     def changed(
         self, added: Iterable[tuple[int, int, Table]], removed: Iterable[int], guards: Iterable[bytes] | None = None
     ) -> Levels:
-        """Return the levels with the tables ``(level, run, table)`` added and those with the numbers ``removed`` gone.
+        """Return a copy that includes the ``added`` tables and excludes the ``removed`` table numbers.
 
-        A table that is there already and added again moves. ``guards`` take the place of those there are.
+        Each added item is ``(level, run, table)``. Adding an existing table moves it. If ``guards`` is given, it
+        replaces the current guards.
         """
         added = list(added)
         gone = {*removed, *(table.number for _, _, table in added)}

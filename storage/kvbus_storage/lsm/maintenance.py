@@ -1,9 +1,9 @@
-"""Flush and compaction of one engine: what the worker does next, and what becomes of its results.
+"""The scheduler of an engine's background jobs, such as flushes and compactions.
 
-One job at a time, a flush before a compaction::
+The worker runs one job at a time, and flushes take priority over compactions::
 
-    idle ──submit──▶ busy ──result──▶ install: manifest edit, then the old files go ──▶ idle
-                       └────error──▶ leftovers go; the next look tries again
+    idle ──submit──▶ busy ──result──▶ append a manifest edit, then delete the old files ──▶ idle
+                       └────error──▶ delete the partial output; the next poll retries
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ Outcome = list[TableMeta] | Exception
 
 
 class Maintenance:
-    """Keeps level 0 shallow and memory small.
+    """Submits background jobs and installs their results, to bound memory use and the depth of level 0.
 
-    ``pace`` says who waits for whom. ``drops`` are those whose log records are not covered by a flush yet.
+    ``pace`` throttles writers and jobs. ``drops`` lists the range deletions that have not been flushed yet.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Maintenance:
         self._clock = clock
         self._submitted_at = 0.0
         self._busy_tables: frozenset[int] = frozenset()
-        # Numbers of inputs that could not be read: compaction leaves them alone.
+        # The numbers of unreadable tables, which compaction skips.
         self._damaged = dict.fromkeys(catalog.damaged)
         self._ingests = Ingestions()
         self._sweeper = Sweeper(disk, log, catalog)
@@ -87,43 +87,43 @@ class Maintenance:
 
     @property
     def failures(self) -> int:
-        """How many jobs and edits failed and were tried again."""
+        """The number of jobs and edits that have failed."""
         return self._installer.failures
 
     @property
     def depth(self) -> int:
-        """Runs over each other in level 0."""
+        """The maximum number of overlapping runs in level 0."""
         return self._picker.depth(self._catalog.levels)
 
     def weigh(self) -> None:
-        """Say how long writers are to rest, by what waits, or that there is no memory for more writes."""
+        """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
         share = self._memtables.frozen_bytes / self._options.waiting_bytes
         self.pace.weigh(len(self._memtables.frozen), self._depth_to_compact, share)
-        # A worker may be held up for ever.
+        # Throttling alone cannot bound memory, because the worker may hang indefinitely.
         self._log.stall(share >= 1)
 
     @property
     def damaged(self) -> int:
-        """How many tables compaction leaves alone, because they cannot be read."""
+        """The number of tables that compaction skips because they are unreadable."""
         if not self._damaged:
             return 0
         return sum(table.number in self._damaged for table in self._catalog.levels.tables())
 
     def flush_next(self) -> bool:
-        """Let the worker flush the oldest memtable that waits, if it is idle; say whether it does now."""
+        """Start flushing the oldest frozen memtable if the worker is idle, and return whether a flush started."""
         waiting = self._memtables.frozen
         if not waiting or not self._is_free():
             return False
         frozen = waiting[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
-            # There is no free space for the segment after it, which must be there before this one goes.
+            # The next segment must exist before this one is deleted, and the disk has no space for it.
             return False
         task = FlushTask(disk=self._disk, segments=frozen.segments, output=self._output(frozen.lsn, level=0))
         self._submit(flush, task, partial(self._flush_ended, frozen))
         return True
 
     def tidy_next(self) -> bool:
-        """Let the worker do what there is but flushes, if it is idle; say whether it does now."""
+        """Start a file deletion, ingestion or compaction if the worker is idle, and return whether one started."""
         return self._sweep_next() or self._ingest_next() or self._compact_next()
 
     def _compact_next(self) -> bool:
@@ -132,7 +132,7 @@ class Maintenance:
         picked = self._pick()
         if picked is None:
             return False
-        # The inputs' hidden keys are left out: drops that stay in the log hide nothing in what comes of them.
+        # The output omits the deleted ranges, so its LSN is chosen to exempt it from range deletions still in the log.
         lsns = [drop.lsn for drop in self.drops if drop.lsn <= self._log.synced_lsn]
         lsns += [table.meta.lsn for table in picked.tables]
         inputs = [[Input(number=table.number, hidden=table.hidden) for table in run] for run in picked.runs]
@@ -148,7 +148,7 @@ class Maintenance:
         return True
 
     def _pick(self) -> Compaction | None:
-        """Return the next compaction that is a job; tables that only have to move do so at once, some in one edit."""
+        """Return the next compaction that needs the worker. Trivial moves are applied at once, several per edit."""
         levels, moves = self._catalog.levels, dict[int, AddedTable]()
         while picked := self._picker.pick(levels, self._damaged, self.order):
             if not picked.moves or len(moves) == _MOVES_AN_EDIT:
@@ -159,7 +159,7 @@ class Maintenance:
         if moves:
             if self._installer.guarded(partial(self._install, Edit(added=list(moves.values())))) is not None:
                 return None
-            # There may be other guards now.
+            # Pick again, because the edit may have changed the guards.
             picked = self._picker.pick(self._catalog.levels, self._damaged, self.order)
             if picked is not None and picked.moves:
                 return None
@@ -173,7 +173,7 @@ class Maintenance:
         ingestion = self._ingests.take()
         if ingestion is None:
             return False
-        # The number of its newest batch must not be given to another one after a power cut.
+        # The output records the newest LSN, so that LSN must not be reused after a power failure.
         self._log.sync()
         task = IngestTask(disk=self._disk, files=ingestion.files, output=self._output(self._log.last_lsn, level=1))
         self._submit(ingest, task, partial(self._ingest_ended, ingestion))
@@ -181,20 +181,22 @@ class Maintenance:
 
     @property
     def must_flush_first(self) -> bool:
-        """Whether files wait to be ingested, and what stands in memory for removed keys would hide what is in them."""
+        """Whether tombstones in the active memtable would shadow keys in the files that await ingestion."""
         active = self._memtables.active
         return active.removals > 0 and any(active.has_removed(first, last) for first, last in self._ingests.ranges())
 
     def ingest(self, ingestion: Ingestion) -> None:
-        """Ingest files as soon as the worker can."""
+        """Queue an ingestion, which starts as soon as the worker is available."""
         self._ingests.add(ingestion)
         self._go_on()
 
     def catch_up(self) -> None:
-        """Flush here what a start found in the log and one memtable would not hold; what a full disk refuses waits.
+        """Synchronously flush recovered memtables until at most one frozen memtable remains.
+
+        If the disk is full, the rest stay in memory.
 
         Raises:
-            OSError: the disk is failing.
+            OSError: The disk failed.
         """
         while len(waiting := self._memtables.frozen) > 1:
             try:
@@ -209,10 +211,12 @@ class Maintenance:
                 return
 
     def write_here(self, frozen: FrozenMemtable) -> None:
-        """Flush the oldest memtable in this process, out of memory: at a start, or where the log cannot be read.
+        """Flush the oldest memtable directly from memory, in this process.
+
+        This is used during recovery and when the log is unreadable.
 
         Raises:
-            OSError: the disk is full or failing.
+            OSError: The disk is full or has failed.
         """
         self._catalog.ensure_manifest()
         records = {
@@ -223,7 +227,7 @@ class Maintenance:
         self._install_flush(frozen, metas)
 
     def drop(self, drop: Drop) -> None:
-        """Hide a range of keys that the log says was dropped; tables of which nothing is left go."""
+        """Apply a logged range deletion, and remove the tables that it covers completely."""
         self.drops.append(drop)
         self._memtables.drop(drop.start, drop.end)
         self._catalog.hide(hidden_by([drop], [table.meta for table in self._catalog.levels.tables()]))
@@ -234,7 +238,7 @@ class Maintenance:
         return self._picker.depth(self._catalog.levels, self._damaged)
 
     def _is_free(self) -> bool:
-        """Say whether the worker may be given a job."""
+        """Return whether the worker can accept a job."""
         is_free = not self._installer.is_busy and self._log.running and self.pace.may_work()
         return is_free and self._installer.is_ready()
 
@@ -279,7 +283,7 @@ class Maintenance:
                 self._go_on()
 
     def _compaction_ended(self, task: CompactionTask, to: int, number: int, outcome: Outcome) -> None:
-        # It names its inputs, and does not hold on to them: their files go when nobody reads them any more.
+        # The task has only table numbers. A reference to an input table would delay the deletion of its file.
         known = {each.number: each.hidden for run in task.runs for each in run}
         self._installer.is_busy = False
         self.compaction_seconds += self._clock() - self._submitted_at
@@ -337,12 +341,12 @@ class Maintenance:
             self._go_on()
 
     def _go_on(self) -> None:
-        """Do what comes next, if a job has ended well."""
+        """Start the next job, if there is one."""
         if not self.flush_next():
             self.tidy_next()
 
     def _sweep_next(self) -> bool:
-        """Let the worker remove what counts no more: a large file takes it milliseconds, as it would the loop."""
+        """Have the worker delete obsolete files. Deleting a large file would block the event loop for milliseconds."""
         if not self._catalog.obsolete_files or not self._is_free():
             return False
         task = self._sweeper.task(one_by_one=self.pace.is_gentle)
@@ -390,7 +394,7 @@ class Maintenance:
         self.weigh()
 
     def _remove_hidden_tables(self) -> None:
-        """Give up tables whose keys were all dropped, but for the inputs of a compaction, which will do it."""
+        """Remove tables whose keys are all deleted, except for those that a running compaction will remove."""
         hidden = [table.number for table in self._catalog.levels.tables() if table.is_hidden]
         if free := [number for number in hidden if number not in self._busy_tables]:
             self._installer.guarded(lambda: self._install(Edit(removed=free)))

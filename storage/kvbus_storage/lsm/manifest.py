@@ -1,8 +1,10 @@
-"""The manifest on disk: what the engine consists of, as a log of version edits.
+"""The manifest, which is a log of version edits that records the engine's live files.
 
-Rules: an edit is synced before anything that it makes superfluous is removed; a new manifest is whole and synced, and
-its name durable, before the one before it is removed, and that one's name is gone for good before the new one gets an
-edit.
+Invariants:
+
+- An edit is fsynced before any file that it makes obsolete is deleted.
+- A new manifest is complete and fsynced, including its directory entry, before the previous one is deleted.
+- The deletion of the previous manifest is durable before an edit is appended to the new one.
 
 Source: FORMATS.md, "Manifest".
 """
@@ -31,7 +33,7 @@ from kvbus_storage.lsm.manifest_format import (
 from kvbus_storage.table.format import table_number
 
 MISSING = "manifest-*"
-"""Stands for a manifest that is not there."""
+"""The path that errors report for a missing manifest."""
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +41,7 @@ _FIX = f"Without the manifest nobody knows which tables count. {FIX}"
 
 
 class Manifest:
-    """A manifest that is open for edits; made by :func:`write_manifest`."""
+    """A manifest that is open for appending. Use :func:`write_manifest` to create one."""
 
     def __init__(self, file: AppendFile, number: int) -> None:
         self._file = file
@@ -47,33 +49,32 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes in the file."""
+        """The size of the file."""
         return self._file.offset
 
     def append(self, edit: Edit) -> None:
-        """Write ``edit`` and sync it.
+        """Append ``edit`` and fsync the file.
 
         Raises:
-            OSError: what the file holds is unknown; nothing may be removed, and the file takes no more edits.
+            OSError: The file's contents are unknown. The caller must not delete files or append further edits.
         """
         self._file.append(encode_record(self.number, self._file.offset, encode_edit(edit)))
         self._file.sync()
 
     def cut_back(self, size_bytes: int) -> None:
-        """Drop what a failed append left after ``size_bytes``, durably."""
+        """Durably truncate the file to ``size_bytes`` after a failed append."""
         self._file.cut_back(size_bytes)
 
     def close(self) -> None:
-        """Release the file."""
         self._file.close()
 
 
 def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
-    """Return the number and the edits of the manifest on ``disk``; 0 and none where there is none.
+    """Return the current manifest's number and edits, or 0 and an empty list if there is no manifest.
 
     Raises:
-        CorruptionError: there is a manifest, and none that is whole; or none, and there are tables.
-        ConfigError: a newer kvbus wrote it.
+        CorruptionError: All manifests are corrupt, or there are tables but no manifest.
+        ConfigError: A newer version of kvbus wrote the manifest.
     """
     names = disk.list()
     numbers = sorted(number for name in names if (number := manifest_number(name)) is not None)
@@ -83,7 +84,7 @@ def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
     for number in reversed(numbers):
         try:
             edits = _read_edits(disk, number)
-            # A killed process may have left an edit that is only in the system's cache, and this start builds on it.
+            # A killed process may have left an edit that is only in the page cache, and recovery depends on it.
             disk.sync(manifest_name(number))
         except CorruptionError as error:
             damage[manifest_name(number)] = error
@@ -101,10 +102,10 @@ def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
 
 
 def write_manifest(disk: Disk, number: int, everything: Edit) -> Manifest:
-    """Write manifest ``number``, in place of what a refused try has left of it; it begins with ``everything`` there is.
+    """Create manifest ``number`` with the full state ``everything``, replacing the file of any failed attempt.
 
     Raises:
-        OSError: the disk is full or failing; the manifest before it still counts.
+        OSError: The disk is full or has failed. The previous manifest remains current.
     """
     name = manifest_name(number)
     if name in disk.list():
@@ -121,10 +122,10 @@ def write_manifest(disk: Disk, number: int, everything: Edit) -> Manifest:
 
 
 def make_only(disk: Disk, number: int) -> None:
-    """Let manifest ``number``, which is whole, be the one that counts.
+    """Make the complete manifest ``number`` current by deleting all others.
 
     Raises:
-        OSError: the disk is full or failing; it counts, or the one before it does.
+        OSError: The disk is full or has failed. Either this manifest or the previous one is current.
     """
     disk.sync_folder()
     for name in manifests_but(disk, number):
@@ -133,15 +134,15 @@ def make_only(disk: Disk, number: int) -> None:
 
 
 def manifests_but(disk: Disk, number: int) -> list[str]:
-    """Return the names of all manifests but ``number``."""
+    """Return the names of all manifests except ``number``."""
     return [name for name in disk.list() if manifest_number(name) not in (None, number)]
 
 
 def apply_all(edits: Iterable[Edit]) -> Edit:
-    """Return one edit that makes what all of ``edits`` make, one after the other, from nothing.
+    """Combine ``edits`` into one edit that describes the state after applying them in order to an empty engine.
 
     Raises:
-        FormatError: an edit removes what is not there.
+        FormatError: An edit removes a table that does not exist.
     """
     whole = Edit(base=1, flushed_lsn=0, guards=[])
     tables: dict[int, None] = {}
@@ -158,7 +159,7 @@ def apply_all(edits: Iterable[Edit]) -> Edit:
         whole.applied |= edit.applied
         if edit.base is not None:
             whole.base, whole.flushed_lsn = edit.base, edit.flushed_lsn
-    # A table that moved to another level is there twice; the later place counts.
+    # A table that moved to another level appears twice, and the later entry wins.
     places = {added.meta.number: added for added in whole.added}
     whole.added = [places[number] for number in places if number in tables]
     whole.hidden = [hidden for hidden in dict.fromkeys(whole.hidden) if hidden[0] in tables]
@@ -166,7 +167,7 @@ def apply_all(edits: Iterable[Edit]) -> Edit:
 
 
 def _was_being_created(disk: Disk) -> bool:
-    """Say whether the very first manifest has no whole edit: then no table has ever counted."""
+    """Return whether the first manifest has no complete edit, which means that no table has ever been live."""
     data = disk.read(manifest_name(1))
     try:
         check_header(data, 1)
@@ -202,7 +203,7 @@ def _read_edits(disk: Disk, number: int) -> list[Edit]:
 
 
 def _check_tail(data: bytes, number: int, offset: int) -> None:
-    """Tell a torn edit from a damaged one: after a torn one there is nothing."""
+    """Raise ``CorruptionError`` if a valid record follows the invalid one. Otherwise, log a torn write."""
     name = manifest_name(number)
     for after in range(offset + 1, len(data) - RECORD_HEAD_BYTES):
         if read_record(data, number, after) is not None:

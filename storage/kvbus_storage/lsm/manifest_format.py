@@ -1,4 +1,4 @@
-"""Bytes of the manifest: header, records, version edits. No input or output.
+"""The manifest's binary format: the header, records and version edits. This module performs no I/O.
 
 Source: FORMATS.md, "Manifest".
 """
@@ -35,7 +35,7 @@ manifest_name, manifest_number = _NAMES.name, _NAMES.number
 
 @dataclass(frozen=True, slots=True)
 class AddedTable:
-    """A table that is in use from now on. Level 0 has runs, the higher the newer; in other levels ``run`` is 0."""
+    """A table that an edit adds. In level 0, a higher ``run`` is newer. In other levels, ``run`` is 0."""
 
     level: int
     run: int
@@ -44,10 +44,11 @@ class AddedTable:
 
 @dataclass(slots=True, kw_only=True)
 class Edit:
-    """One change of what the engine consists of; all of it happens or nothing.
+    """A version edit, which is an atomic change to the engine's set of live files.
 
-    ``hidden`` are (table, start, end). ``base`` is the log's first segment that counts and ``flushed_lsn`` the newest
-    LSN in the tables, both None where they stay; so are ``guards``, all that count from now on, in order.
+    ``hidden`` lists range deletions as ``(table, start, end)``. ``base`` is the oldest live log segment, and
+    ``flushed_lsn`` is the newest LSN in the tables. ``guards`` is the complete, sorted list of guards. Each of these
+    last three fields is None if it is unchanged.
     """
 
     added: list[AddedTable] = field(default_factory=list[AddedTable])
@@ -66,11 +67,11 @@ def encode_header(number: int) -> bytes:
 
 
 def check_header(data: bytes, number: int) -> None:
-    """Check the header at the start of ``data``.
+    """Validate the header at the start of ``data``.
 
     Raises:
-        FormatError: it is cut short, fails its check or belongs to another manifest.
-        VersionError: a newer kvbus wrote it.
+        FormatError: The header is truncated, fails its checksum or belongs to another manifest.
+        VersionError: A newer version of kvbus wrote the header.
     """
     if len(data) < HEADER_BYTES:
         raise FormatError("is cut short")
@@ -91,7 +92,7 @@ def encode_record(number: int, offset: int, payload: bytes) -> bytes:
 
 
 def read_record(data: bytes, number: int, offset: int) -> bytes | None:
-    """Return the payload of the record at ``offset``, or None where there is no valid one."""
+    """Return the payload of the record at ``offset``, or None if there is no valid record."""
     body = offset + RECORD_HEAD_BYTES
     if body > len(data):
         return None
@@ -103,7 +104,6 @@ def read_record(data: bytes, number: int, offset: int) -> bytes | None:
 
 
 def encode_edit(edit: Edit) -> bytes:
-    """Encode an edit."""
     parts: list[bytes] = []
     for added in edit.added:
         meta = added.meta
@@ -132,11 +132,7 @@ def encode_edit(edit: Edit) -> bytes:
 
 
 def decode_edit(payload: bytes) -> Edit:
-    """Decode an edit.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode a version edit, or raise ``FormatError`` if it is malformed."""
     edit = Edit()
     at = 0
     try:

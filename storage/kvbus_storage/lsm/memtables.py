@@ -1,4 +1,8 @@
-"""All memtables: the active one takes writes, frozen ones wait to be flushed, flushed ones are freed bit by bit."""
+"""The memtables of an engine.
+
+The active memtable receives writes. Frozen (immutable) memtables wait to be flushed. Flushed memtables are freed
+incrementally.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ _LEAST_FREED, _FREED_SHARE, _MOST_FREED_AT_ONCE, _USUAL_ENTRY_BYTES = 512, 32, 6
 
 @dataclass(slots=True, eq=False)
 class FrozenMemtable:
-    """A memtable that changes no more, and the log segments ``(number, end)`` that hold the same, up to ``lsn``.
+    """An immutable memtable with the batches up to ``lsn``, and the ``(number, end)`` log segments that back it.
 
-    ``applied`` is the index up to which each Raft group's entries are in it or below. ``in_snapshot`` says whether a
-    snapshot may read the memtable later.
+    ``applied`` maps each Raft group to the last index whose writes are in this memtable or in older data.
+    ``in_snapshot`` is true if a snapshot may still read the memtable.
     """
 
     memtable: Memtable
@@ -30,7 +34,7 @@ class FrozenMemtable:
 
 
 class Memtables:
-    """All memtables; ``active`` takes the writes."""
+    """The active, frozen and flushed memtables."""
 
     __slots__ = ("_is_flushed_hot", "active", "flushed", "frozen", "to_free")
 
@@ -38,40 +42,40 @@ class Memtables:
         self.active = Memtable()
         # Newest first.
         self.frozen: tuple[FrozenMemtable, ...] = ()
-        # The one that was flushed last, but for what went from it to the row cache.
+        # The most recently flushed memtable, minus the records that have moved to the row cache.
         self.flushed: Memtable | None = None
-        # Whether its records are worth more than what it takes to move them there.
+        # Whether the flushed memtable's records are worth the cost of moving them to the row cache.
         self._is_flushed_hot = False
-        # Those that nobody reads any more.
+        # Memtables that have no readers and are waiting to be freed.
         self.to_free: deque[Memtable] = deque()
 
     @property
     def memory_bytes(self) -> int:
-        """Memory that all of them take, about."""
+        """The approximate memory usage of all memtables."""
         return self.active.memory_bytes + self.waiting_bytes + sum(each.memory_bytes for each in self.to_free)
 
     @property
     def frozen_bytes(self) -> int:
-        """Memory of those that wait to be flushed."""
+        """The memory usage of the frozen memtables."""
         return sum(each.memtable.memory_bytes for each in self.frozen)
 
     @property
     def waiting_bytes(self) -> int:
-        """Memory of those that wait to be flushed, and of what is left of the one that was flushed last."""
+        """The memory usage of the frozen memtables and the remainder of the most recently flushed one."""
         return self.frozen_bytes + (self.flushed.memory_bytes if self.flushed is not None else 0)
 
     @property
     def has_removals(self) -> bool:
-        """Whether REMOVED may stand at a key."""
+        """Whether the active memtable or a frozen one may contain a tombstone."""
         return self.active.removals > 0 or any(each.memtable.removals for each in self.frozen)
 
     @property
     def data_bytes(self) -> int:
-        """Bytes of all keys and records that are not in tables yet."""
+        """The total size of the unflushed keys and records."""
         return self.active.data_bytes + sum(each.memtable.data_bytes for each in self.frozen)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return what the newest of them that knows ``key`` holds there: a record, REMOVED, or None."""
+        """Return the newest entry for ``key``, which is a record or REMOVED, or None if no memtable has the key."""
         record = self.active.get(key)
         if record is None:
             for each in self.frozen:
@@ -81,7 +85,7 @@ class Memtables:
         return record
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return what the newest of them that knows each of ``keys`` holds there: a record, REMOVED, or None."""
+        """Return the result of :meth:`get` for each of ``keys``."""
         if not self.frozen:
             return self.active.multi_get(keys)
         below: Iterable[bytes | None] = repeat(None, len(keys))
@@ -90,21 +94,21 @@ class Memtables:
         return list(self.active.look_up(keys, below))
 
     def freeze(self, segments: tuple[tuple[int, int], ...], lsn: Lsn, applied: Mapping[int, int]) -> None:
-        """Give the writes a new memtable."""
+        """Freeze the active memtable and start a new one."""
         self.frozen = (FrozenMemtable(self.active, segments, lsn, applied), *self.frozen)
         self.active = Memtable()
 
     def remove_flushed(self, flushed: FrozenMemtable) -> None:
-        """Take out one that is in tables."""
+        """Retire a frozen memtable that has been written to tables."""
         self.frozen = tuple(each for each in self.frozen if each is not flushed)
         self._free_flushed()
         if not flushed.in_snapshot:
             self.flushed, self._is_flushed_hot = flushed.memtable, flushed.memtable.is_hot
 
     def drain_flushed(self, most: int) -> dict[bytes, bytes]:
-        """Take up to ``most`` records out of the memtable that was flushed last.
+        """Remove up to ``most`` entries from the most recently flushed memtable.
 
-        Return those that nothing newer has replaced; none where its keys were hardly written again.
+        Return the records that have not been superseded. Return none if the memtable's keys were rarely overwritten.
         """
         if self.flushed is None:
             return {}
@@ -130,13 +134,13 @@ class Memtables:
             self.flushed = None
 
     def free(self) -> None:
-        """Free some entries of those that nobody reads, the more the more there are."""
+        """Free some entries of the unused memtables. The amount grows with the backlog."""
         most = max(_LEAST_FREED, sum(map(len, self.to_free)) // _FREED_SHARE)
         while self.to_free and most > 0:
             most -= self._free_first(most)
 
     def free_bytes(self, size_bytes: int) -> None:
-        """Free ``size_bytes`` of those that nobody reads: as much as came elsewhere, so that they never pile up."""
+        """Free ``size_bytes`` from the unused memtables, so that freeing keeps pace with new allocations."""
         while self.to_free and size_bytes > 0:
             memtable = self.to_free[0]
             before = memtable.memory_bytes
@@ -151,18 +155,18 @@ class Memtables:
         return count
 
     def drop(self, start: bytes, end: bytes) -> None:
-        """Remove the keys from ``start`` up to ``end`` from all of them."""
+        """Delete the keys with ``start <= key < end`` from all memtables."""
         self._free_flushed()
         self.active = self.active.without(start, end)
         for each in self.frozen:
             each.memtable = each.memtable.without(start, end)
 
     def newest_first(self) -> list[Memtable]:
-        """Return the active one and the frozen ones."""
+        """Return the active memtable followed by the frozen ones."""
         return [self.active, *(each.memtable for each in self.frozen)]
 
     def snapshot(self) -> list[Memtable]:
-        """Return what :meth:`newest_first` does, to be read later: the active one is copied."""
+        """Return a copy of the active memtable followed by the frozen ones, for use in a snapshot."""
         for each in self.frozen:
             each.in_snapshot = True
         return [self.active.copy(), *(each.memtable for each in self.frozen)]

@@ -1,4 +1,4 @@
-"""Merging sorted runs a chunk at a time: memory for the chunks, not for the runs. No input or output."""
+"""A k-way merge of sorted runs that keeps only one chunk of each run in memory. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 
 Chunk = tuple[list[bytes], list[bytes]]
-"""Ascending keys, and what stands at them."""
+"""Keys in ascending order, and their records."""
 
 
 class _Source:
-    """A run of which the chunk at hand has entries from ``at`` on."""
+    """A cursor over one run. ``at`` is the next unread position in the current chunk."""
 
     __slots__ = ("at", "chunks", "keys", "records")
 
@@ -21,7 +21,7 @@ class _Source:
         self.at = 0
 
     def has_entries(self) -> bool:
-        """Fetch the next chunk where this one is used up; say whether there is anything left."""
+        """Fetch the next chunk if the current one is exhausted, and return whether any entries remain."""
         while self.at >= len(self.keys):
             chunk = next(self.chunks, None)
             if chunk is None:
@@ -31,14 +31,14 @@ class _Source:
         return True
 
     def take(self, bound: bytes) -> Chunk:
-        """Give up the entries with keys up to ``bound``."""
+        """Consume and return the current chunk's entries with keys up to and including ``bound``."""
         begin = self.at
         self.at = end = bisect_right(self.keys, bound, begin)
         return self.keys[begin:end], self.records[begin:end]
 
 
 def merge(runs: Sequence[Iterable[Chunk]]) -> Iterator[Chunk]:
-    """Merge ``runs``, the newest first: of equal keys the newest run's stays. What comes out is never empty."""
+    """Merge ``runs``, given newest first, into non-empty chunks. For equal keys, the newest run wins."""
     sources = [_Source(iter(run)) for run in runs]
     while sources := [source for source in sources if source.has_entries()]:
         bound = min(source.keys[-1] for source in sources)

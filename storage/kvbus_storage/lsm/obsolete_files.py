@@ -1,4 +1,4 @@
-"""Sweep: files that count no more go, or become the log's next segment, in a worker."""
+"""The sweep job, which deletes obsolete files or recycles one as the next log segment. It runs in the worker."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from kvbus_storage.log.format import segment_name, segment_number
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 
-# Beyond, the log fills ahead itself: a spare takes disk space, and a flush waits while zeros are written to it.
+# A spare uses disk space, and flushes wait while it is zeroed. Beyond this size, the log preallocates for itself.
 _MOST_SPARE_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SweepTask:
-    """``names`` are files that no manifest and no reader that comes counts.
+    """The arguments of a sweep job. ``names`` lists files that neither the manifest nor any reader needs.
 
-    Where ``spare`` is a number, the last one becomes a blank file for the segment of that number, if there is none, of
-    at most ``spare_bytes``. What the file system does to give up the blocks of many files at once, a sync of the log
-    would wait for: so they may go ``one_by_one``, which takes longer.
+    If ``spare`` is a segment number and that segment does not exist yet, the last file is recycled as its zeroed file,
+    of at most ``spare_bytes``. ``one_by_one`` fsyncs the directory after each deletion. This is slower, but freeing the
+    blocks of many files at once would delay the log's fsyncs.
     """
 
     disk: Disk
@@ -34,10 +34,10 @@ class SweepTask:
 
 
 class Sweeper:
-    """Says which files are to go, and hands the blank one that comes of it to the log.
+    """Creates sweep tasks and passes the recycled files to the log.
 
-    ``flushed_segment_bytes`` are those of the newest segment that was flushed, without the zeros ahead of its tail: the
-    next ones may be about as large.
+    ``flushed_segment_bytes`` is the size of the most recently flushed segment, excluding preallocated zeros. It is the
+    estimate for the size of future segments.
     """
 
     def __init__(self, disk: Disk, log: CommitLog, catalog: Catalog) -> None:
@@ -47,8 +47,8 @@ class Sweeper:
         self.flushed_segment_bytes = 0
 
     def task(self, *, one_by_one: bool) -> SweepTask:
-        """Return what there is to do: there is something."""
-        # Segments last: the log can use one of them again.
+        """Return a task for all obsolete files. There must be at least one."""
+        # Segments are sorted last, because the last file can be recycled for the log.
         obsolete, self._catalog.obsolete_files = self._catalog.obsolete_files, []
         names = sorted(obsolete, key=lambda name: segment_number(name) or 0)
         return SweepTask(
@@ -60,11 +60,11 @@ class Sweeper:
         )
 
     def failed(self, task: SweepTask) -> None:
-        """Let the files wait for the next sweep."""
+        """Queue the task's files for the next sweep."""
         self._catalog.obsolete_files += task.names
 
     def ended(self, task: SweepTask, *, makes_spares: bool) -> None:
-        """Take note of what :func:`sweep` says."""
+        """Handle the result of :func:`sweep`."""
         if not makes_spares:
             self._log.makes_spares = False
         elif task.spare is not None:
@@ -72,10 +72,10 @@ class Sweeper:
 
 
 def sweep(task: SweepTask) -> bool:
-    """Remove the files; return False where the disk makes no blank ones, which only save time.
+    """Delete the files. Return False if the disk does not support recycling, which is only an optimisation.
 
     Raises:
-        OSError: the disk is failing.
+        OSError: The disk failed.
     """
     makes_spares = task.spare is None or _make_spare(task.disk, task.names[-1], task.spare, task.spare_bytes)
     for name in task.names:
@@ -89,7 +89,7 @@ def _make_spare(disk: Disk, name: str, segment: int, size_bytes: int) -> bool:
     try:
         disk.blank(name, segment_name(segment), size_bytes=size_bytes)
     except (FileExistsError, FileNotFoundError):
-        # The segment has begun meanwhile, or an earlier try was interrupted and may have given the name.
+        # The segment has been started in the meantime, or an interrupted attempt may already have renamed the file.
         pass
     except OSError as error:
         if error.errno == EIO:

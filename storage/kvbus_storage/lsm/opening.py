@@ -1,4 +1,4 @@
-"""Opening the log-structured engine: manifest, tables, log, then what an interrupted process left."""
+"""Recovery of the LSM engine: read the manifest, open the tables, replay the log and clean up after a crash."""
 
 from __future__ import annotations
 
@@ -34,14 +34,19 @@ def open_lsm(
     clock: Callable[[], float] = monotonic,
     on_sync: Callable[[float], None] | None = None,
 ) -> LsmEngine:
-    """Recover what ``disk`` holds and return an engine over it; ``worker`` does its flushes and compactions.
+    """Recover the data on ``disk`` and return an LSM engine.
 
-    ``clock`` gives monotonic seconds; ``on_sync`` is told the seconds that each sync of the log took.
+    Args:
+        disk: The data directory.
+        options: The engine's settings.
+        worker: The worker that runs flushes and compactions.
+        clock: A function that returns monotonic time in seconds.
+        on_sync: A callback that receives the duration of each log fsync in seconds.
 
     Raises:
-        CorruptionError: manifest, log or a table is damaged; they stay as they are.
-        ConfigError: a newer kvbus wrote one of them.
-        OSError: the disk failed.
+        CorruptionError: The manifest or the log is corrupt, or a table is missing. These files are left unchanged.
+        ConfigError: A newer version of kvbus wrote one of the files.
+        OSError: The disk failed.
     """
     cache = BlockCache(options.tables_bytes)
     catalog = open_catalog(disk, cache, lambda: read_base(disk))
@@ -74,25 +79,25 @@ def open_lsm(
 
 
 class _Replay:
-    """Fills memtables from the log; a new one is begun with the segment after which one is full."""
+    """Rebuilds memtables from the log. A full memtable is frozen at the next segment boundary."""
 
     def __init__(self, raft: RecoveredRaft, memtable_bytes: int) -> None:
         self.memtables = Memtables()
         self.raft = raft
-        # What the active memtable will hold: one that takes batches counts bytes and can take them back.
+        # The future active memtable. A plain dict avoids the cost of size accounting and undo records.
         self._records: dict[bytes, bytes] = {}
         self._memtable_bytes = memtable_bytes
         self._segment = 0
         self._lsn = Lsn(0)
-        # The first segment of each memtable but the first.
+        # The first segment of each memtable except the oldest.
         self._cuts: list[int] = []
         self.drops: list[Drop] = []
 
     def take(self, record: LogRecord, segment: int) -> None:
-        """Do what a log record says.
+        """Replay one log record.
 
         Raises:
-            FormatError: its payload is not what its kind says.
+            FormatError: The payload does not match the record type.
         """
         if segment != self._segment:
             self._begin(segment)
@@ -122,7 +127,7 @@ class _Replay:
         self.drops.append(drop)
 
     def share_out(self, sizes: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
-        """Finish the memtables, tell each frozen one which segments are its own; return those of the active one."""
+        """Finish the replay, assign each frozen memtable its segments, and return the active memtable's segments."""
         self.memtables.active = Memtable(self._records)
         shares: list[list[tuple[int, int]]] = [[] for _ in range(len(self._cuts) + 1)]
         for segment, end in sorted(sizes.items()):

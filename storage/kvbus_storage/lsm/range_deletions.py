@@ -1,4 +1,4 @@
-"""Ranges of keys that were dropped at once."""
+"""Range tombstones, which delete a range of keys in one operation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvbus_storage.table.writer import TableMeta
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """A range of keys that was dropped by the record with ``lsn``: it hides what older tables hold."""
+    """The deletion of a key range by the log record ``lsn``. It hides those keys in older tables."""
 
     lsn: int
     start: bytes
@@ -18,7 +18,7 @@ class Drop:
 
 
 def hidden_by(drops: Sequence[Drop], metas: Sequence[TableMeta]) -> list[tuple[int, bytes, bytes]]:
-    """Return what ``drops`` hide in older tables: ``(table number, start, end)``."""
+    """Return ``(table number, start, end)`` for each older table that a range tombstone in ``drops`` overlaps."""
     return [
         (meta.number, drop.start, drop.end)
         for drop in drops

@@ -1,7 +1,7 @@
-"""The row cache: single records that were written or read of late and are in no memtable, in front of the tables.
+"""The row cache, which holds recently written or read records that are no longer in a memtable.
 
-Those whose keys came first are evicted first. A queue of the keys says which: a dict whose first entries went is slow
-to name the next one.
+Eviction is first in, first out. A separate queue keeps the order of the keys, because finding the first entry of a dict
+is slow after many of its first entries have been deleted.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from kvbus_storage.memtable import Memtable
 
 _SPARE_SHARE = 64
 _AT_ONCE, _FOR_EACH = 1024, 4
-"""How many records are evicted in one call at most: so many, or so many for each that came."""
+"""One call evicts at most ``_AT_ONCE`` records or ``_FOR_EACH`` per added record, whichever is more."""
 _FULL_SHARE, _CHANCE = 32, 0.25
-"""With less than a 32nd of the capacity free, one of four records that reads find is admitted."""
+"""When less than 1/32 of the capacity is free, a record found by a read is admitted with probability 0.25."""
 
 
 class RowCache:
-    """Records at keys that no memtable knows: a key that is written is to be forgotten here.
+    """A cache of records whose keys are in no memtable. The caller must invalidate a key when it is written.
 
-    ``get`` gives the record at a key, or None. What is over ``capacity_bytes`` is evicted a bit at a time. Where
-    records came that are much larger than those that went, and it is over ``most_bytes``, all of it goes to
-    ``to_free``, to be freed bit by bit.
+    ``get`` returns the cached record or None. Records beyond ``capacity_bytes`` are evicted incrementally. If new
+    records are much larger than the evicted ones, the cache can exceed ``most_bytes``. Its entire contents then move to
+    ``to_free``, to be freed incrementally.
 
-    While the cache is full, one of four records that reads find is admitted, by chance: what is read often soon is,
-    however regular the reads are, and what is read once seldom evicts it.
+    A full cache admits a random quarter of the records that reads find. A frequently read record is therefore admitted
+    soon, whatever the access pattern, and a record that is read once rarely displaces it.
     """
 
     __slots__ = ("_draw", "_most_bytes", "_order", "_table", "_to_free", "capacity_bytes", "get")
@@ -38,7 +38,7 @@ class RowCache:
         self._to_free = to_free
         self._most_bytes = most_bytes
         self.capacity_bytes = most_bytes
-        # Keys that came, the first one first; some may be gone again.
+        # Keys in insertion order. Some may already have been removed from the cache.
         self._order: deque[bytes] = deque()
         self._table = Memtable()
         self.get = self._table.get
@@ -46,13 +46,13 @@ class RowCache:
 
     @property
     def memory_bytes(self) -> int:
-        """Memory that the records take, about."""
+        """The approximate memory usage of the cached records."""
         return self._table.memory_bytes
 
     def keep(self, found: Mapping[bytes, bytes]) -> int:
-        """Keep what stands at keys that no memtable knows; return the bytes it takes.
+        """Cache records whose keys are in no memtable, and return the memory added.
 
-        Of more than the capacity, the rest is not kept.
+        If ``found`` exceeds the capacity, the excess is not cached.
         """
         table, order, capacity_bytes = self._table, self._order, self.capacity_bytes
         before = table.memory_bytes
@@ -69,13 +69,13 @@ class RowCache:
         return grown
 
     def admit(self, found: Mapping[bytes, bytes]) -> int:
-        """Keep what reads found, as :meth:`keep`, or some of it."""
+        """Cache records that reads found, or a random sample if the cache is full. Return the memory added."""
         if self.capacity_bytes - self._table.memory_bytes < self.capacity_bytes // _FULL_SHARE:
             found = {key: record for key, record in found.items() if self._draw() < _CHANCE}
         return self.keep(found) if found else 0
 
     def admit_one(self, key: bytes, record: bytes) -> int:
-        """Keep the ``record`` that a read found at ``key``, or do not, as :meth:`admit`."""
+        """Apply :meth:`admit` to a single record."""
         table, capacity_bytes = self._table, self.capacity_bytes
         free_bytes = capacity_bytes - table.memory_bytes
         if free_bytes * _FULL_SHARE < capacity_bytes and self._draw() >= _CHANCE:
@@ -87,7 +87,7 @@ class RowCache:
         return grown
 
     def forget(self, keys: Sequence[bytes]) -> None:
-        """Forget ``keys``, of which a memtable knows more."""
+        """Invalidate ``keys``, because a memtable has newer entries for them."""
         if self._table.knows_none_of(keys):
             return
         self._table.delete(keys)
@@ -95,7 +95,6 @@ class RowCache:
             self._order = deque(self._table.keys())
 
     def clear(self) -> None:
-        """Forget everything."""
         if self._table:
             self._to_free.append(self._table)
         self._order = deque()
@@ -107,10 +106,10 @@ class RowCache:
         return self._table.items()
 
     def evict(self, added: int = 0) -> None:
-        """Evict some, if it is over its capacity: the more, the more were ``added``."""
+        """Evict some records if the cache is over capacity. The limit per call grows with ``added``."""
         if self._table.memory_bytes <= self.capacity_bytes:
             return
-        # A bit more than what is over, so that not each record that comes calls for it.
+        # Evict slightly more than the excess, so that not every insertion triggers an eviction.
         down_to_bytes = self.capacity_bytes - self.capacity_bytes // _SPARE_SHARE
         self._table.forget(self._order, max(_AT_ONCE, _FOR_EACH * added), down_to_bytes)
         if self._table.memory_bytes > self._most_bytes:

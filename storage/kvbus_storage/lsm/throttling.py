@@ -1,4 +1,4 @@
-"""How fast flushes, compactions and writers go, so that none of them starves the others. Pure."""
+"""Throttling of flushes, compactions and writers, so that none starves the others. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,22 +7,26 @@ from collections.abc import Callable
 from kvbus_storage.options import EngineOptions
 
 _WAITING, _DEEP = 3, 4
-"""Memtables that may wait, and times ``level0_runs`` that level 0 may be deep, before writers rest."""
+"""Writers are slowed beyond ``_WAITING`` frozen memtables, or a level 0 depth of ``_DEEP * level0_runs``."""
 _REST_SECONDS, _LONGEST_REST_SECONDS = 0.0033, 0.1
 _DOUBLINGS = 6
 _MOSTLY_FULL, _LAST_REST_SECONDS = 0.7, 0.5
 _RETRY_SECONDS = 1.0
-"""Seconds before the next job after one that found the disk full."""
+"""The delay before the next job after a job found the disk full."""
 _PUT_OFF_SECONDS = 30.0
-"""Seconds before the next compaction after one that found it full: each try fills it anew, for all who write there."""
+"""The delay before the next compaction after a compaction found the disk full.
+
+It is long because every attempt fills the disk again, which affects all other writers to that disk.
+"""
 _URGENT = 3
-"""Times ``level0_runs`` at which compactions take no rest."""
+"""The level 0 depth, as a multiple of ``level0_runs``, at which compactions ignore their rate limit."""
 
 
 class Pace:
-    """``rest_seconds`` is how long writers are to rest after a commit.
+    """The write throttle and the compaction rate limiter.
 
-    ``is_gentle`` says that the worker keeps out of the way of the log's syncs, which takes it longer.
+    ``rest_seconds`` is the time that writers should pause after a commit. While ``is_gentle`` is true, the worker uses
+    slower I/O patterns that avoid delaying the log's fsyncs.
     """
 
     def __init__(self, options: EngineOptions, clock: Callable[[], float]) -> None:
@@ -33,10 +37,11 @@ class Pace:
         self.is_gentle = options.sync == "batch"
 
     def weigh(self, waiting: int, depth: int, share: float = 0.0) -> None:
-        """Take note of ``waiting`` memtables and level 0's ``depth``: the more of either, the longer writers rest.
+        """Recompute the writers' pause from the number of ``waiting`` memtables and the ``depth`` of level 0.
 
-        Each memtable that waits about doubles it, and so does every ``level0_runs`` runs. ``share`` is how much of the
-        memory for what waits is taken: where little is left, a few large writes must not use it up.
+        The pause roughly doubles with each additional memtable, and with each additional ``level0_runs`` runs.
+        ``share`` is the used fraction of the memory budget for frozen memtables. The pause also grows as this fraction
+        approaches 1, so that a few large writes cannot exhaust the budget.
         """
         is_behind = waiting > 1 or depth > self._options.level0_runs
         self.is_gentle = self._options.sync == "batch" and not is_behind
@@ -47,32 +52,35 @@ class Pace:
         )
 
     def compacts(self, read_bytes: int) -> None:
-        """Take note of a compaction that begins: its bytes are its share of time."""
+        """Charge a new compaction's ``read_bytes`` against the rate limit."""
         self._rests_until = self._clock() + read_bytes / self._options.compaction_bytes_s
 
     def found_no_space(self) -> None:
-        """Take note of a job that there was no free space for."""
+        """Delay the next job, because a job found the disk full."""
         self._retry_at = self._clock() + _RETRY_SECONDS
 
     def put_off_compactions(self) -> None:
-        """Take note of a compaction that there was no free space for."""
+        """Delay the next compaction, because a compaction found the disk full."""
         self._put_off_until = self._clock() + _PUT_OFF_SECONDS
 
     def call_for_compactions(self) -> None:
-        """Let the next compaction begin although there was no free space for the last one."""
+        """Allow the next compaction to start even though the last one found the disk full."""
         self._put_off_until = 0.0
 
     def may_work(self) -> bool:
-        """Say whether a job has a chance: there was not just no free space for one."""
+        """Return whether the retry delay after a full disk has elapsed."""
         return self._clock() >= self._retry_at
 
     def may_compact(self, depth: int) -> bool:
-        """Say whether the last compaction's share of time is over, or level 0 so deep that it presses."""
+        """Return whether a compaction may start.
+
+        The full-disk delay must have elapsed. The rate limit must also allow it, unless level 0 is too deep.
+        """
         now = self._clock()
         is_time = now >= self._rests_until or depth >= _URGENT * self._options.level0_runs
         return is_time and now >= self._put_off_until
 
 
 def _rest(too_many: float) -> float:
-    """Return the rest in seconds for what there is too much of, 0 and less for none."""
+    """Return the pause in seconds for a backlog that is ``too_many`` above its threshold, or 0 if it is not above."""
     return min(_REST_SECONDS * (2 ** min(max(too_many, 0), _DOUBLINGS) - 1), _LONGEST_REST_SECONDS)

@@ -1,4 +1,4 @@
-"""What the engine holds at one time, to be read later."""
+"""Point-in-time snapshots of an engine."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from kvbus_storage.tombstone import REMOVED
 
 
 class View:
-    """A :class:`~kvbus.ports.engine.Snapshot` over memtables that change no more, newest first, and levels.
+    """A :class:`~kvbus.ports.engine.Snapshot` over immutable memtables, newest first, and a set of levels.
 
-    ``probes`` counts what its reads took.
+    ``probes`` collects the Bloom filter statistics of its reads.
     """
 
     def __init__(self, lsn: Lsn, memtables: Sequence[Memtable], levels: Levels, probes: Probes) -> None:
@@ -35,12 +35,12 @@ class View:
         return scan_all(self._memtables, self._levels, start, end)
 
     def close(self) -> None:
-        """Let go of what it holds on to."""
+        """Release the memtables and tables."""
         self._memtables, self._levels = (), Levels()
 
 
 def scan_all(memtables: Sequence[Memtable], levels: Levels, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield what memtables, the newest first, and levels hold between two keys, as of the call."""
+    """Yield a merged, point-in-time scan of a key range over ``memtables`` (newest first) and ``levels``."""
     ranges = [table.range(start, end) for table in memtables]
     return _pairs([*(iter([found]) for found in ranges if found[0]), *levels.scan(start, end)])
 

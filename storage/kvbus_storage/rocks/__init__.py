@@ -1,4 +1,4 @@
-"""The engine over RocksDB, for those who have installed the extra ``rocks``."""
+"""The RocksDB engine, which requires the ``rocks`` extra."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""One RocksDB database: the engine's data, and beside them what the node notes for itself.
+"""A wrapper around one RocksDB database, which holds the engine's data and the node's metadata.
 
-The column family ``default`` has the engine keys and their records, ``node`` the number of the newest batch and the
-logs of Raft groups. One write changes both or neither.
+The column family ``default`` maps engine keys to records. The column family ``node`` holds the metadata (called notes
+in the code), which consists of the newest LSN and the Raft logs. A write changes both column families atomically.
 """
 
 from __future__ import annotations
@@ -42,17 +42,18 @@ _RATE_PERIOD_US = 100_000
 _RATE_FAIRNESS = 10
 
 Changes = Mapping[bytes, bytes | None]
-"""What is to stand at each key; None: nothing."""
+"""The new value of each key, or None to delete the key."""
 
 
 class Database:
-    """RocksDB in ``folder``, made where there is none. Only its own calls raise; nothing is kept that they wrote.
+    """The RocksDB database in ``folder``, which is created if it does not exist.
 
-    ``cuts_log`` lets the log end at its first damage.
+    Errors are raised only by calls to this object, and the writes of a failed call are not kept. If ``cuts_log`` is
+    true, recovery truncates the write-ahead log at the first corrupt record.
 
     Raises:
-        CorruptionError: what is there is damaged.
-        OSError: with ENOSPC, the disk is full; with EIO, anything else.
+        CorruptionError: The database is corrupt.
+        OSError: The errno is ENOSPC if the disk is full, and EIO for any other failure.
     """
 
     def __init__(self, folder: Path, options: EngineOptions, *, cuts_log: bool = False) -> None:
@@ -74,7 +75,7 @@ class Database:
             raise translated(error, self.folder) from error
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, in order, None where there is none."""
+        """Return the records at ``keys`` in order, with None for each missing key."""
         try:
             return cast("list[bytes | None]", self._data.get(list(keys)))
         except Exception as error:
@@ -88,22 +89,22 @@ class Database:
             return DatabaseView(self._data.iter(reading), self.folder).rows(start, end)
 
     def view(self) -> DatabaseView:
-        """Return the data as they are now."""
+        """Return a point-in-time view of the data."""
         with translating(self.folder):
             return DatabaseView(self._data.iter(), self.folder)
 
     def note(self, key: bytes) -> bytes | None:
-        """Return the node's note at ``key``, or None."""
+        """Return the metadata value at ``key``, or None."""
         with translating(self.folder):
             return cast("bytes | None", self._node.get(key))
 
     def notes(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all notes of the node in key order."""
+        """Yield all metadata entries in key order."""
         with translating(self.folder):
             return DatabaseView(self._node.iter(), self.folder).rows(b"", None)
 
     def write(self, data: Changes, notes: Changes, dropped: tuple[bytes, bytes] | None = None) -> None:
-        """Write to the log, and let reads see, all of it or nothing: ``dropped`` keys first, then the others."""
+        """Write one atomic batch. The range ``dropped`` is deleted before the other changes are applied."""
         with translating_writes(self.folder):
             batch = WriteBatch(raw_mode=True)
             if dropped is not None and dropped[0] < dropped[1]:
@@ -121,50 +122,50 @@ class Database:
             self._data.write(batch)
 
     def sync(self) -> None:
-        """Make all that was written durable."""
+        """Fsync the write-ahead log."""
         with translating_writes(self.folder):
             self._data.flush_wal(sync=True)
 
     def flush(self) -> None:
-        """Let a thread of RocksDB's move what is in memory to tables."""
+        """Start a background flush of the memtables."""
         with translating_writes(self.folder):
             self._data.flush(wait=False)
-            # The log goes only when nothing in it is in memory alone, notes neither.
+            # RocksDB can delete a log file only after both column families have been flushed.
             self._node.flush(wait=False)
 
     @property
     def is_compacting(self) -> bool:
-        """Whether the compaction that was asked for is under way."""
+        """Whether a manual compaction is running."""
         return self._compaction is not None and self._compaction.is_alive()
 
     def compact(self) -> None:
-        """Begin to compact all tables, in a thread; nothing where it is under way."""
+        """Start a manual compaction of all tables in a thread, unless one is already running."""
         if not self.is_compacting:
             self._compaction = Thread(target=self._compact, name="rocks-compaction")
             self._compaction.start()
 
     def count(self, name: str) -> int:
-        """Return RocksDB's property ``rocksdb.NAME`` of data and notes together."""
+        """Return the sum of the property ``rocksdb.NAME`` over both column families."""
         both = (self._data.property_int_value(f"rocksdb.{name}"), self._node.property_int_value(f"rocksdb.{name}"))
         return sum(value or 0 for value in both)
 
     def count_data(self, name: str) -> int:
-        """Return RocksDB's property ``rocksdb.NAME`` of the data, or of what data and notes share."""
+        """Return the property ``rocksdb.NAME`` of the data column family, or of a resource that both families share."""
         return self._data.property_int_value(f"rocksdb.{name}") or 0
 
     def tables(self) -> list[tuple[int, int]]:
-        """Return level and bytes of each table."""
+        """Return the level and size of each table."""
         with translating(self.folder):
             return [(int(file["level"]), int(file["size"])) for file in self._data.live_files()]
 
     def close(self) -> None:
-        """End RocksDB's work and let another process have the files, once no scan or view is under way."""
-        # What is in memory stays in the log: to flush it first could take long, and there may be no free space for it.
+        """Stop background work and close the database. The files are released when no scan or view remains open."""
+        # The memtables are not flushed, because the log has their data. A flush could be slow or run out of space.
         self._data.cancel_all_background(True)
         if self._compaction is not None:
             self._compaction.join()
         with suppress(Exception):
-            # It flushes, and the order to end stops that; the rest of it is done all the same.
+            # close() raises because its flush was cancelled, but it still completes its other work.
             self._data.close()
         del self._node, self._node_handle
 
@@ -173,15 +174,15 @@ class Database:
             with translating(self.folder):
                 self._data.compact_range(None, None)
         except (OSError, KvbusError) as error:
-            # A close ends it, and what else it may meet the next read or write meets as well.
+            # Closing the database cancels the compaction. Any other error will also affect the next read or write.
             logger.warning("compaction ended early: %s", error)
 
 
 def open_database(folder: Path, options: EngineOptions) -> Database:
-    """Open, or make, the database in ``folder``; a torn last record of its log, as a power cut leaves one, is dropped.
+    """Open or create the database in ``folder``, discarding a final log record that a power failure has torn.
 
     Raises:
-        CorruptionError, OSError: as :class:`Database`.
+        CorruptionError, OSError: See :class:`Database`.
     """
     try:
         return Database(folder, options)
@@ -193,15 +194,16 @@ def open_database(folder: Path, options: EngineOptions) -> Database:
 
 
 class DatabaseView:
-    """The data as they were when ``place`` was made: RocksDB's iterators see nothing of later writes.
+    """A view of the data at the time when the iterator ``place`` was created.
 
-    Everything is read through this one iterator, because those that the binding makes of a snapshot see later writes.
+    RocksDB iterators do not see later writes. All reads share this one iterator, because the iterators that the binding
+    creates from a snapshot do see later writes.
     """
 
     def __init__(self, place: RdictIter, folder: str) -> None:
         self._place = place
         self._folder = folder
-        # Whoever moved the iterator last; anybody else has to seek again.
+        # Identifies the scan that last moved the iterator. Any other scan must seek again.
         self._reader: object = None
 
     def get(self, key: bytes) -> bytes | None:
@@ -210,7 +212,7 @@ class DatabaseView:
         return None if found is None else found[1]
 
     def rows(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end``, without a bound where it is None, in key order."""
+        """Yield ``(key, record)`` with ``start <= key < end`` in key order. An ``end`` of None means no limit."""
         place, reader = self._place, object()
         while True:
             if self._reader is not reader:
@@ -225,7 +227,7 @@ class DatabaseView:
             place.next()
             start = key + b"\x00"
             yield key, record
-        # The binding's own iteration over items takes a damaged block for the end; only the status tells.
+        # The binding's item iterator treats a corrupt block as the end of the data. Only status() reports it.
         with translating(self._folder):
             place.status()
 
@@ -244,18 +246,18 @@ def _options(options: EngineOptions) -> Options:
     chosen.set_write_buffer_size(options.memtable_bytes)
     chosen.set_max_write_buffer_number(_WRITE_BUFFERS)
     chosen.set_db_write_buffer_size(_WRITE_BUFFERS * options.memtable_bytes)
-    # A segment of the log stays until both column families have flushed what is in it, and notes are few.
+    # A log file is kept until both column families have flushed it, and the metadata memtable fills slowly.
     chosen.set_max_total_wal_size(_WRITE_BUFFERS * options.memtable_bytes)
     chosen.set_target_file_size_base(options.table_bytes)
     chosen.set_max_bytes_for_level_base(options.level1_bytes)
     chosen.set_max_bytes_for_level_multiplier(float(options.level_ratio))
     chosen.set_level_zero_file_num_compaction_trigger(options.level0_runs)
-    # Deletions are no use but to hide older records: what has many goes down to these without waiting for more.
+    # Tombstones only shadow older records, so tables with many of them are compacted early.
     chosen.add_compact_on_deletion_collector_factory(0, 0, _DELETION_RATIO)
     chosen.set_ratelimiter(options.compaction_bytes_s, _RATE_PERIOD_US, _RATE_FAIRNESS)
     chosen.set_wal_recovery_mode(
-        # Where every acknowledged batch was synced, only the last record may be torn. Elsewhere a power cut may leave
-        # anything after the last sync, and the log counts up to there.
+        # If every acknowledged batch was fsynced, only the last record can be torn. Otherwise, a power failure can
+        # corrupt anything after the last fsync, so recovery stops at the first invalid record.
         DBRecoveryMode.tolerate_corrupted_tail_records() if options.sync == "batch" else DBRecoveryMode.point_in_time()
     )
     chosen.set_keep_log_file_num(_LOG_FILES)

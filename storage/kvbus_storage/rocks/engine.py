@@ -1,4 +1,4 @@
-"""The engine over RocksDB: its data in a RocksDB database, and over them what was applied since the last commit."""
+"""The RocksDB engine. Uncommitted changes are kept in memory as an overlay on the database."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from kvbus_storage.rocks.journal import RocksJournal
 
 
 class RocksEngine(LoggedEngine[RocksJournal]):
-    """An :class:`~kvbus.ports.engine.Engine` over a RocksDB database; made by :func:`open_rocks`.
+    """The RocksDB implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_rocks` to create one.
 
-    RocksDB's own threads flush and compact. They hold a write up where they cannot keep pace.
+    RocksDB flushes and compacts in its own threads, and stalls writes when those threads fall behind.
     """
 
     __slots__ = ("_database", "_disk", "_is_closed")
@@ -55,7 +55,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
             raise
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys``, in order, None where there is none."""
+        """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.refuse()
         changes = self._log.changes
@@ -69,7 +69,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return [changes[key] if key in changes else next(stored) for key in keys]
 
     def explain(self, key: bytes) -> ReadPath:
-        """Return ``hit`` where ``key`` is queued; RocksDB does not tell where it looks."""
+        """Report ``hit`` if ``key`` has an uncommitted change. RocksDB does not expose its own read path."""
         if not self._log.running:
             self._log.refuse()
         return ReadPath(memtable="hit" if key in self._log.changes else "unknown", blooms=[], sstables=[])
@@ -81,7 +81,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch (see the port)."""
+        """Store ``records[i]`` at ``keys[i]`` and queue the batch."""
         self._log.check_writable()
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
@@ -89,14 +89,14 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return self._log.count()
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Remove ``keys`` and queue that (see the port)."""
+        """Delete ``keys`` and queue the deletion."""
         self._log.check_writable()
         self._log.store(keys, [None] * len(keys))
         self._log.removals += len(keys)
         return self._log.count()
 
     def commit(self) -> Lsn:
-        """Write and, as the durability setting says, sync all queued batches; return the new ``durable_lsn``."""
+        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -106,49 +106,52 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return _laid_over(self._log.changes, self._database.rows(start, end), start, end)
 
     def snapshot(self) -> RocksSnapshot:
-        """Return what there is now, to be read later; what is queued is copied."""
+        """Return a point-in-time snapshot. This copies the uncommitted changes."""
         if not self._log.running:
             self._log.refuse()
         return RocksSnapshot(self._log.applied_lsn, dict(self._log.changes), self._database.view())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Remove all keys from ``start`` up to ``end``, at once and durably (see the port)."""
+        """Delete all keys with ``start <= key < end``, immediately and durably."""
         return self._log.drop(start, end)
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
-        """Say that tables are for another engine."""
+        """Pass a ``ConfigError`` to ``done``, because only the LSM engine can ingest tables."""
         done(ConfigError('the rocks engine takes no tables: they need [storage] engine = "lsm"'))
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Take note of nothing: RocksDB flushes by itself."""
+        """Ignore the callback, because RocksDB schedules its own flushes."""
 
     @property
     def rest_seconds(self) -> float:
-        """How long to wait with further writes: not at all, RocksDB itself holds up a commit that comes too soon."""
+        """Always 0, because RocksDB applies its own write stalls."""
         return 0.0
 
     def flush_due(self) -> bool:
-        """Commit, and let RocksDB flush what has been in its memory for long; say whether it does."""
+        """Commit, start a flush if the unflushed data is old, and return whether a flush was started."""
         self._log.commit()
         return self._log.is_old() and self._log.flush()
 
     def flush(self) -> None:
-        """Commit, and let RocksDB flush all that is in its memory."""
+        """Commit, and start a flush of RocksDB's memtables."""
         self._log.commit()
         self._log.flush()
 
     def compact_due(self) -> bool:
-        """Do nothing: RocksDB compacts by itself."""
+        """Do nothing, because RocksDB schedules its own compactions."""
         return False
 
     def compact(self) -> None:
-        """Have everything compacted, in a thread of its own."""
+        """Start a manual compaction of all data in a separate thread."""
         if not self._log.running:
             self._log.refuse()
         self._database.compact()
 
     def stats(self) -> dict[str, int]:
-        """Return gauges and counters; times in microseconds, ``read_only`` 0 or 1, ``keys`` RocksDB's estimate."""
+        """Return gauges and counters.
+
+        Times are in microseconds, ``read_only`` is 0 or 1, and ``keys`` is RocksDB's estimate.
+        """
         database = self._database
         if self._is_closed:
             return self._log.stats()
@@ -179,7 +182,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return found | self._log.stats()
 
     def close(self) -> None:
-        """Commit, sync, release the files and take no more calls; a second close does nothing."""
+        """Commit, fsync and close the database. Further calls are rejected, but closing is idempotent."""
         if not self._is_closed:
             self._is_closed = True
             self._log.close()
@@ -195,7 +198,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
 
 
 class RocksSnapshot:
-    """A :class:`~kvbus.ports.engine.Snapshot`: a view of the database under what was queued."""
+    """A :class:`~kvbus.ports.engine.Snapshot` that overlays uncommitted changes on a view of the database."""
 
     def __init__(self, lsn: Lsn, changes: Changes, view: DatabaseView) -> None:
         self.lsn = lsn
@@ -214,14 +217,14 @@ class RocksSnapshot:
         return _laid_over(self._changes, rows, start, end)
 
     def close(self) -> None:
-        """Let go of what it holds on to."""
+        """Release the view and the copied changes."""
         self._changes, self._view = dict[bytes, bytes | None](), None
 
 
 def _laid_over(
     changes: Changes, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Lay the changes of now over ``rows``, which lie between the same keys."""
+    """Overlay the current ``changes`` in the key range on ``rows``, which must cover the same range."""
     changed = sorted(pair for pair in changes.items() if start <= pair[0] < end)
     return _merged(changed, rows) if changed else rows
 
@@ -230,7 +233,7 @@ def _merged(
     changed: Iterable[tuple[bytes, bytes | None]], rows: Iterator[tuple[bytes, bytes]]
 ) -> Iterator[tuple[bytes, bytes]]:
     last: bytes | None = None
-    # Of two with the same key the merge gives the change first.
+    # For equal keys, the merge yields the change before the stored row.
     for key, record in merge(changed, rows, key=itemgetter(0)):
         if key != last and record is not None:
             yield key, record

@@ -1,4 +1,7 @@
-"""What RocksDB says when something fails, in our own exceptions: the binding has one class and a text for all of it."""
+"""Translation of RocksDB errors into kvbus exceptions.
+
+The binding uses one exception class for all errors, so they are classified by their text.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,9 @@ _PLACE = compile_pattern(r"(?P<text>.*?) in (?P<path>\S+)(?: offset (?P<offset>\
 
 
 def translated(error: Exception, folder: str) -> Exception:
-    """Return what a failure of the database in ``folder`` is: a full disk, damage, or an error of the disk.
+    """Classify an error of the database in ``folder`` as a full disk, corruption or an I/O error.
 
-    RocksDB takes writes again by itself only after ENOSPC; every other error of the disk is final, an exhausted quota
-    as well.
+    RocksDB resumes writes automatically only after ENOSPC. Every other disk error is fatal, even an exceeded quota.
     """
     text = str(error).strip()
     if text.startswith(_FULL):
@@ -34,7 +36,7 @@ def translated(error: Exception, folder: str) -> Exception:
 
 @contextmanager
 def translating(folder: str) -> Generator[None]:
-    """Raise what :func:`translated` makes of an exception of the binding."""
+    """Convert the binding's exceptions with :func:`translated`."""
     try:
         yield
     except Exception as error:
@@ -43,7 +45,7 @@ def translating(folder: str) -> Generator[None]:
 
 @contextmanager
 def translating_writes(folder: str) -> Generator[None]:
-    """As :func:`translating`, where damage is an error of the disk as well: RocksDB takes no more writes then."""
+    """Act like :func:`translating`, but raise corruption as an I/O error, because RocksDB then stops all writes."""
     try:
         with translating(folder):
             yield

@@ -1,8 +1,8 @@
-"""The write side: what is queued, what RocksDB's log has, what is durable, and what a full disk does.
+"""The write path of the RocksDB engine: queueing, commits, durability and handling of a full disk.
 
-Rules: what is applied waits in :attr:`RocksJournal.changes`, over the database, until a commit writes all of it in one
-step together with the newest batch's number; so a commit that fails has nothing to take back there. An error other
-than a full disk stops the journal for good.
+Applied changes wait in :attr:`RocksJournal.changes`, which overlays the database. A commit writes them atomically
+together with the newest LSN, so a failed commit has nothing to roll back in the database. Any error other than a full
+disk stops the journal permanently.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _LSN_KEY = b"lsn"
 
 
 class RocksJournal(EngineState):
-    """Batches on their way into a database.
+    """Queues batches and commits them to a database.
 
     Raises:
-        CorruptionError: the node's notes in the database are damaged.
+        CorruptionError: The node's metadata in the database is corrupt.
     """
 
     segment = 0
@@ -46,46 +46,46 @@ class RocksJournal(EngineState):
             self.raft = RaftStore(pair for pair in database.notes() if len(pair[0]) == KEY_BYTES)
         except FormatError as error:
             raise CorruptionError(str(error), database.folder, 0) from error
-        # What reads see above the database: records, None where there is none.
+        # Uncommitted changes, which reads check before the database. None marks a deleted key.
         self.changes: dict[bytes, bytes | None] = {}
         self._undos: list[Callable[[], None]] = []
-        # Whether anything is not synced that is to be, whatever the durability setting.
+        # Whether there are Raft records that must be fsynced regardless of the durability setting.
         self._votes = False
         self._unflushed_since: float | None = None
-        # Keys that were removed since the last flush, at most.
+        # An upper bound on the number of keys deleted since the last flush.
         self.removals = 0
 
     def is_old(self) -> bool:
-        """Say whether something was written so long ago that it is to be flushed."""
+        """Return whether the oldest unflushed write is old enough to trigger a flush."""
         since = self._unflushed_since
         return since is not None and self._clock() - since >= self._options.age_s(self.removals)
 
     def store(self, keys: Sequence[bytes], records: Iterable[bytes | None]) -> Callable[[], None]:
-        """Let ``records[i]`` stand at ``keys[i]``; :meth:`count` or :meth:`add` makes a batch of it.
+        """Stage ``records[i]`` at ``keys[i]``. Call :meth:`assign_lsn` or :meth:`add` to complete the batch.
 
-        A commit that fails drops all changes, so what is returned does nothing.
+        The returned undo callback does nothing, because a failed commit discards all staged changes.
         """
         self.changes.update(zip(keys, records, strict=True))
         return do_nothing
 
     def count(self) -> Lsn:
-        """Number the batch that was stored."""
+        """Assign the next LSN to the staged batch."""
         self.applied_lsn = Lsn(self.applied_lsn + 1)
         return self.applied_lsn
 
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
-        """Queue what a log record says of a Raft group; ``undo`` takes it back in memory."""
+        """Queue the change that a Raft log record describes. ``undo`` reverts it in memory."""
         self.raft.touch(kind, payload)
         self._undos.append(undo)
         self._votes |= kind in VOTES
         return self.count()
 
     def commit(self) -> Lsn:
-        """Write and, as the durability setting says, sync all that is queued; return the new ``durable_lsn``.
+        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``.
 
         Raises:
-            ReadOnly: the disk is full; what was queued has been taken back.
-            OSError: a write or a sync failed; fatal.
+            ReadOnly: The disk is full. The queued batches have been rolled back.
+            OSError: A write or an fsync failed. This is fatal.
         """
         if not self.running:
             self.refuse()
@@ -98,10 +98,10 @@ class RocksJournal(EngineState):
         return self.durable_lsn
 
     def drop(self, start: bytes, end: bytes) -> Lsn:
-        """Commit, then remove all keys from ``start`` up to ``end`` and commit that.
+        """Commit the queued batches, and then commit the deletion of all keys with ``start <= key < end``.
 
         Raises:
-            ReadOnly, OSError: as :meth:`commit`; nothing was removed.
+            ReadOnly, OSError: See :meth:`commit`. No keys were deleted.
         """
         self.check_writable()
         self.commit()
@@ -111,7 +111,7 @@ class RocksJournal(EngineState):
         return lsn
 
     def flush(self) -> bool:
-        """Let RocksDB flush what is in its memory; say whether it does."""
+        """Start a flush of RocksDB's memtables, and return whether it started."""
         try:
             self._database.flush()
         except OSError as error:
@@ -122,7 +122,7 @@ class RocksJournal(EngineState):
         return True
 
     def close(self) -> None:
-        """Commit, sync, close the database and take no more calls."""
+        """Commit, fsync and close the database. Further calls are rejected."""
         try:
             if self.running:
                 self.commit()
@@ -158,7 +158,7 @@ class RocksJournal(EngineState):
         self.applied_lsn = self.last_lsn
 
     def _has_space(self) -> bool:
-        """Write what is there already to see whether the disk has free space."""
+        """Check for free disk space by rewriting the current LSN."""
         try:
             self._database.write({}, {_LSN_KEY: self.last_lsn.to_bytes(8, "little")})
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Opening RocksDB in a folder of a node's data directory."""
+"""Opening of the RocksDB engine in a subdirectory of the node's data directory."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def open_rocks(
     clock: Callable[[], float] = monotonic,
     on_sync: Callable[[float], None] | None = None,
 ) -> RocksEngine:
-    """Open, or make, the database in the folder ``rocks`` on ``disk`` and return an engine over it.
+    """Open or create the database in the ``rocks`` directory on ``disk``, and return its engine.
 
-    ``clock`` gives monotonic seconds; ``on_sync`` is told the seconds that each sync of RocksDB's log took.
+    ``clock`` returns monotonic time in seconds. ``on_sync`` receives the duration of each log fsync in seconds.
 
     Raises:
-        ConfigError: the disk is no folder of the operating system, or another engine keeps data here.
-        CorruptionError: the database is damaged.
-        OSError: the disk failed.
+        ConfigError: ``disk`` is not a real file system directory, or it belongs to another engine.
+        CorruptionError: The database is corrupt.
+        OSError: The disk failed.
     """
     if not isinstance(disk, FolderDisk):
         raise ConfigError(
@@ -43,7 +43,7 @@ def open_rocks(
     refuse_log(disk)
     try:
         database = open_database(Path(disk.root) / ROCKS_FOLDER, options)
-        # RocksDB makes its own names durable, but not that of its folder.
+        # RocksDB fsyncs its own directory, but not the parent that contains the entry for that directory.
         disk.sync_folder()
         engine = RocksEngine(database, disk, options, clock=clock, on_sync=on_sync)
     except CorruptionError as error:

@@ -1,11 +1,11 @@
-"""The notes that hold the logs of Raft groups: a state and one note an entry, as the groups in memory are.
+"""Storage of Raft logs in RocksDB, with one key for each group's state and one key for each log entry.
 
 ::
 
     group u64 | 0                   RAFT_STATE's payload | applied index u64
     group u64 | index u64, from 1   term u64 | entry
 
-Keys are big-endian, so that a group's notes follow each other. Source: FORMATS.md, "RocksDB".
+Keys are big-endian, so that a group's keys are contiguous. Source: FORMATS.md, "RocksDB".
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ _NUMBER = Struct("<Q")
 
 
 class RaftStore:
-    """Notes what became of groups since the last write.
+    """Tracks the changes to Raft groups since the last write.
 
     Raises:
-        FormatError: the ``notes`` are not those of groups.
+        FormatError: ``notes`` does not contain valid Raft metadata.
     """
 
     def __init__(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
         self.recovered = RecoveredRaft({})
-        # The lowest index that was appended to each group which changed; None where nothing was.
+        # The lowest appended index of each changed group, or None if no entries were appended to it.
         self._touched: dict[int, int | None] = {}
         self._load(notes)
-        # The first and the last index of each group that the database has.
+        # The first and last index of each group in the database.
         self._stored = {number: (group.offset + 1, group.last) for number, group in self.recovered.groups.items()}
 
     def touch(self, kind: Kind, payload: bytes) -> None:
-        """Take note of a change that a group's log record would say."""
+        """Mark the group that a log record changes as dirty."""
         group = _NUMBER.unpack_from(payload)[0]
         lowest = self._touched.get(group)
         if kind == Kind.RAFT_ENTRY:
@@ -50,7 +50,7 @@ class RaftStore:
         self._touched[group] = lowest
 
     def changes(self) -> dict[bytes, bytes | None]:
-        """Return the notes that bring the database to what is in memory."""
+        """Return the metadata writes that bring the database up to date with memory."""
         found: dict[bytes, bytes | None] = {}
         for number, lowest in self._touched.items():
             group = self.recovered.groups.get(number, Group())
@@ -69,14 +69,14 @@ class RaftStore:
         return found
 
     def written(self) -> None:
-        """Note that the database has what :meth:`changes` returned."""
+        """Record that the result of :meth:`changes` has been written."""
         for number in self._touched:
             group = self.recovered.groups.get(number, Group())
             self._stored[number] = (group.offset + 1, group.last)
         self._touched.clear()
 
     def taken_back(self) -> None:
-        """Note that the groups are again as the database has them."""
+        """Record that the groups have been rolled back to their stored state."""
         self._touched.clear()
 
     def _load(self, notes: Iterable[tuple[bytes, bytes]]) -> None:

@@ -1,8 +1,11 @@
-"""Tells a torn last record of RocksDB's log from damage before it.
+"""Detection of a torn final record in RocksDB's write-ahead log, as opposed to earlier corruption.
 
-RocksDB itself drops the last record only where bytes are missing at its end. A power cut may as well leave its last
-sectors and not its first ones. The log is a row of blocks of 32 KiB, in which records stand whole or in fragments:
-masked CRC-32C, length, kind, content.
+RocksDB discards the final record only if it is truncated. However, a power failure can also persist the last sectors of
+a record without its first sectors.
+
+The log is a sequence of 32 KiB blocks that contain whole records or fragments. Each consists of a masked CRC-32C, a
+length, a type and the payload.
+
 Source: RocksDB's wiki, "Write Ahead Log File Format"; ``db/log_format.h``.
 """
 
@@ -22,7 +25,7 @@ _MASK_DELTA = 0xA282EAD8
 
 
 def ends_torn(folder: Path) -> bool:
-    """Say whether the logs in ``folder`` are damaged in their last record alone: after the damage none begins."""
+    """Return whether only the final record of the logs in ``folder`` is corrupt, with no record after it."""
     logs = sorted(folder.glob("*.log"), key=lambda path: int(path.stem))
     is_damaged = False
     for log in logs:
@@ -53,13 +56,13 @@ def _first_damage(data: bytes) -> int | None:
 
 
 def _ends_before(data: bytes, place: int) -> bool:
-    """Say whether the damaged record at ``place`` has an end, by its header, and something after that."""
+    """Return whether the corrupt record at ``place`` is followed by more data, judging by its header."""
     end = place + _HEADER_BYTES + _length(data, place)
     return data[place + _HEADER_BYTES - 1] in (_WHOLE, _LAST) and any(data[end:])
 
 
 def _has_beginning(data: bytes, start: int) -> bool:
-    """Say whether a record begins at ``start`` or after it, whole or with its first fragment."""
+    """Return whether a whole record or a first fragment begins at or after ``start``."""
     for found in _BEGINNING.finditer(data, start + _HEADER_BYTES - 1):
         place = found.start() - _HEADER_BYTES + 1
         end = place % _BLOCK_BYTES + _HEADER_BYTES + _length(data, place)

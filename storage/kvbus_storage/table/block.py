@@ -1,4 +1,4 @@
-"""Blocks of sorted entries: encoding, search and decoding. No input or output.
+"""The data block format: encoding, searching and decoding of sorted entries. This module performs no I/O.
 
 Source: FORMATS.md, "Data block".
 """
@@ -22,11 +22,11 @@ _ONE = Struct("<I")
 _END_BYTES = _ONE.size
 _IS_RECORD, _IS_REMOVED = 0, 1
 _OBJECT_BYTES = 360
-"""What a block takes besides its data: heads of objects, numbers, its places in a cache's queues."""
+"""The memory overhead of a cached block, for object headers, integers and its entries in the cache's queues."""
 
 
 def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode ascending ``keys`` and what stands at them, :data:`~kvbus_storage.tombstone.REMOVED` included."""
+    """Encode ascending ``keys`` and their records, which may be :data:`~kvbus_storage.tombstone.REMOVED`."""
     count = len(keys)
     cut = _common_bytes(keys[0], keys[-1])
     prefix = keys[0][:cut]
@@ -43,7 +43,7 @@ def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
 
 
 class Shape(NamedTuple):
-    """What most blocks of a table have in common: lengths of keys and records, and where they begin."""
+    """The key and record lengths and the section offsets of a block. Most blocks of a table share one layout."""
 
     entries: int
     cut: int
@@ -57,12 +57,12 @@ class Shape(NamedTuple):
 
 
 class DataBlock:
-    """A valid encoded block, ``data``, ready to be searched; ``uses`` is for whoever keeps it.
+    """A searchable block over the valid encoded bytes ``data``. ``uses`` is the hit counter for the block cache.
 
-    A search of a block that was not read of late waits for memory at each object that it touches: so there are few.
+    A block consists of few objects, because searching a cold block incurs a CPU cache miss for each object.
 
     Raises:
-        struct.error: ``data`` are too short for a block's head.
+        struct.error: ``data`` is shorter than a block header.
     """
 
     __slots__ = ("_shape", "data", "uses")
@@ -74,11 +74,11 @@ class DataBlock:
 
     @property
     def memory_bytes(self) -> int:
-        """Memory that it takes in a cache, about."""
+        """The approximate memory usage of the block in a cache."""
         return len(self.data) + _OBJECT_BYTES
 
     def find(self, key: bytes) -> bytes | None:
-        """Return what stands at ``key``: a record, REMOVED, or None."""
+        """Return the record at ``key``, REMOVED for a tombstone, or None."""
         count, cut, key_bytes, value_bytes, has_removals, values_at, kinds_at, prefix_at, keys_at = self._shape
         data = self.data
         if not key.startswith(data[prefix_at:keys_at]):
@@ -89,7 +89,7 @@ class DataBlock:
             at = data.find(suffix, keys_at, records_at) - keys_at
             if at < 0:
                 return None
-            # Most often the first place where the bytes stand is a key of its own; else they are a part of two others.
+            # The first match is usually aligned with a key. A match that straddles two keys needs a binary search.
             index, rest = divmod(at, key_bytes) if key_bytes else (0, 0)
             if rest:
                 index = _search(data, keys_at, range(key_bytes, key_bytes * count + 1, key_bytes), suffix)
@@ -112,7 +112,7 @@ class DataBlock:
         return data[records_at + begin : records_at + end]
 
     def entries(self) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys and what stands at them."""
+        """Return the keys and their records, including tombstones."""
         data, shape = self.data, self._shape
         count, keys_at = shape.entries, shape.keys_at
         keys, records_at = _cut(data, keys_at, count, shape.key_bytes, _HEAD_BYTES)
@@ -138,7 +138,7 @@ def _shape(head: bytes) -> Shape:
 
 
 def _find_uneven(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> int:
-    """Return the number of the key that ends with ``suffix``, -1 for none; keys lie up to ``ends`` from ``keys_at``."""
+    """Return the index of the key with ``suffix``, or -1. ``ends`` has each key's end, relative to ``keys_at``."""
     at = data.find(suffix, keys_at, keys_at + ends[-1]) - keys_at
     if at < 0:
         return -1
@@ -157,7 +157,7 @@ def _common_bytes(first: bytes, last: bytes) -> int:
 
 
 def _lengths(items: Sequence[bytes]) -> tuple[int, bytes]:
-    """Return the length that all ``items`` have, or UNEVEN and their ends."""
+    """Return the common length of ``items``, or ``_UNEVEN`` and their encoded end offsets if the lengths differ."""
     lengths = list(map(len, items))
     if lengths.count(lengths[0]) == len(lengths):
         return lengths[0], b""
@@ -180,7 +180,7 @@ def _search(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> in
 
 
 def _cut(data: bytes, start: int, count: int, length: int, ends_at: int) -> tuple[list[bytes], int]:
-    """Return ``count`` items that lie from ``start`` on, and where they end."""
+    """Return the ``count`` items that begin at offset ``start``, and the offset just past them."""
     if length != _UNEVEN:
         return list(_items(count, length).unpack_from(data, start)), start + count * length
     bounds = [start, *map(start.__add__, _ends(count).unpack_from(data, ends_at))]

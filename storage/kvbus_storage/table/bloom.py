@@ -1,6 +1,7 @@
-"""Bloom filters: the one place that touches rbloom, with MurmurHash3 from mmh3.
+"""Bloom filters, using MurmurHash3 from mmh3. This is the only module that calls rbloom.
 
-A key is hashed once; the hash is looked up in as many filters as there are.
+A key is hashed once, and the same hash is used for every filter.
+
 Source: FORMATS.md, "Table"; Bloom, "Space/time trade-offs in hash coding with allowable errors" (1970).
 """
 
@@ -15,11 +16,11 @@ from rbloom import Bloom
 BITS_A_KEY = 10
 PROBES_BYTES, _MOST_PROBES = 8, 64
 _FALSE_POSITIVE_RATE = 0.0082
-"""What ten bits a key give at best: 0.6185 to the tenth."""
+"""The optimal false positive rate for ten bits per key, which is ``0.6185 ** 10``."""
 
 
 def hash_key(key: bytes) -> int:
-    """Return the signed 128-bit MurmurHash3_x64_128 (seed 0) of ``key``, which the filters take."""
+    """Return the signed 128-bit MurmurHash3_x64_128 (seed 0) of ``key``, for use with the filters."""
     return hash128(key, 0, True, True)
 
 
@@ -29,7 +30,7 @@ def hash_keys(keys: Sequence[bytes]) -> Iterator[int]:
 
 
 class Filter:
-    """Says of a key's hash that it is surely not in a table, or that it may be: ``hashed in filter.bloom``."""
+    """The Bloom filter of a table. ``hashed in filter.bloom`` is false only if the table does not have the key."""
 
     __slots__ = ("bloom",)
 
@@ -39,17 +40,17 @@ class Filter:
     @classmethod
     def of_hashes(cls, hashes: Sequence[int]) -> Filter:
         """Build the filter of the keys with these hashes (:func:`hash_key`)."""
-        # int hands the hashes through, at the speed of C.
+        # Using int as the hash function passes the hashes through without calling Python code.
         bloom = Bloom(max(len(hashes), 1), _FALSE_POSITIVE_RATE, int)
         bloom.update(hashes)  # pyright: ignore[reportUnknownMemberType]
         return cls(bloom)
 
     @classmethod
     def decode(cls, data: bytes) -> Filter:
-        """Decode what :meth:`encode` gave.
+        """Decode the output of :meth:`encode`.
 
         Raises:
-            ValueError: the bytes are not a filter.
+            ValueError: The bytes are not a valid filter.
         """
         probes = int.from_bytes(data[:PROBES_BYTES], "little")
         if len(data) <= PROBES_BYTES or not 0 < probes <= _MOST_PROBES:
@@ -57,10 +58,9 @@ class Filter:
         return cls(Bloom.load_bytes(data, int))
 
     def encode(self) -> bytes:
-        """Encode the filter."""
         return self.bloom.save_bytes()
 
     @property
     def size_bytes(self) -> int:
-        """Memory that the bits take."""
+        """The size of the bit array."""
         return self.bloom.size_in_bits // 8

@@ -1,8 +1,8 @@
-"""Which blocks stay in memory: a cache with a byte budget that a scan cannot wash out.
+"""The block cache, which has a byte budget and uses the scan-resistant S3-FIFO eviction policy.
 
-Blocks enter by a small queue and leave it unless they were asked for again; those that were go to the main queue, which
-gives each block that was used another round. A block that comes back soon after it left the small queue goes to the
-main one at once.
+New blocks enter a small queue. At the end of that queue, a block is promoted to the main queue if it has had a hit, and
+is evicted otherwise. The main queue reinserts blocks that have had hits. A block that is read again soon after its
+eviction from the small queue enters the main queue directly.
 
 Source: Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023), S3-FIFO.
 """
@@ -18,29 +18,29 @@ from kvbus_storage.table.block import DataBlock
 _SMALL_SHARE = 10
 _MOST_USES = 3
 _MOST_SPARED = 64
-"""How many used blocks are given another round for one that goes."""
+"""The maximum number of blocks that are promoted or reinserted per eviction."""
 
 
 class Blocks(list[DataBlock | None]):
-    """A table's blocks by their numbers, None for those that are not in memory."""
+    """A table's cached blocks, indexed by block number, with None for each uncached block."""
 
     __slots__ = ("__weakref__",)
 
 
 Queued: TypeAlias = "tuple[DataBlock, ref[Blocks], int, int]"
-"""A block, its table's list, which goes with the table, its number there, and one among the blocks of all tables."""
+"""A block, a weak reference to its table's block list, its index in that list, and its globally unique number."""
 
 
 class BlockCache:
-    """Decides which blocks stay in their tables' lists, where readers find them."""
+    """Decides which blocks stay cached. Readers look blocks up directly in their table's block list."""
 
     def __init__(self, budget_bytes: int) -> None:
         self._budget_bytes = budget_bytes
-        # A block's ``uses`` count how often it was found since it came, or last had another round: by its readers.
+        # Readers increment a block's ``uses`` on each hit. Promotion resets it, and reinsertion reduces it.
         self._small: deque[Queued] = deque()
         self._main: deque[Queued] = deque()
         self._small_bytes = self._main_bytes = 0
-        # Numbers of blocks that left the small queue unused, oldest first.
+        # The ghost queue, which has the numbers of the blocks evicted from the small queue, oldest first.
         self._ghosts: dict[int, None] = {}
         self.misses = 0
 
@@ -49,18 +49,18 @@ class BlockCache:
 
     @property
     def used_bytes(self) -> int:
-        """Memory that the cached blocks take."""
+        """The memory usage of the cached blocks."""
         return self._small_bytes + self._main_bytes
 
     def resize(self, budget_bytes: int) -> None:
-        """Keep at most ``budget_bytes`` from now on."""
+        """Set the budget and evict blocks until the cache fits it."""
         self._budget_bytes = budget_bytes
         self._make_room()
 
     def put(self, blocks: Blocks, index: int, number: int, block: DataBlock) -> None:
-        """Keep ``block``, which was missed at ``blocks[index]``, as long as the budget allows.
+        """Cache ``block`` at ``blocks[index]`` after a miss.
 
-        ``number`` is its own among the blocks of all tables.
+        ``number`` identifies the block among the blocks of all tables.
         """
         self.misses += 1
         blocks[index] = block
@@ -78,7 +78,7 @@ class BlockCache:
     def _make_room(self) -> None:
         spared = 0
         while self._small_bytes + self._main_bytes > self._budget_bytes and (self._small or self._main):
-            # All that come first may be in use: then one goes all the same, and not all of the queue passes by.
+            # If many consecutive blocks have had hits, evict one anyway instead of cycling through the whole queue.
             may_spare = spared < _MOST_SPARED
             if self._small and (self._small_bytes * _SMALL_SHARE > self._budget_bytes or not self._main):
                 goes = self._leave_small(may_spare)
@@ -87,7 +87,7 @@ class BlockCache:
             spared = 0 if goes else spared + 1
 
     def _leave_small(self, may_spare: bool) -> bool:
-        """Take the first block out of the small queue; say whether it went, or else was used and is in the main one."""
+        """Evict or promote the oldest block of the small queue, and return whether it was evicted."""
         queued = self._small.popleft()
         block = queued[0]
         size = block.memory_bytes
@@ -104,7 +104,7 @@ class BlockCache:
         return True
 
     def _leave_main(self, may_spare: bool) -> bool:
-        """Take the first block out of the main queue; say whether it went, or else was used and gets another round."""
+        """Evict or reinsert the oldest block of the main queue, and return whether it was evicted."""
         queued = self._main.popleft()
         block = queued[0]
         if block.uses and may_spare:

@@ -1,4 +1,4 @@
-"""Compression of blocks: the one place that touches lz4 and zstandard.
+"""Block compression. This is the only module that calls lz4 and zstandard.
 
 Source: FORMATS.md, "Block".
 """
@@ -25,7 +25,7 @@ _decompress_zstd = zstandard.ZstdDecompressor().decompress
 
 
 class StoredAs(IntEnum):
-    """How a block's bytes lie on the disk."""
+    """The compression type of a stored block."""
 
     PLAIN = 0
     LZ4 = 1
@@ -33,7 +33,7 @@ class StoredAs(IntEnum):
 
 
 def compress(data: bytes, how: Compression) -> tuple[bytes, StoredAs]:
-    """Return ``data`` as it is to be stored; it stays plain where an eighth at least is not saved."""
+    """Return the bytes to store and their compression type. Compression is used only if it saves an eighth."""
     if how == "none":
         return data, StoredAs.PLAIN
     if how == "lz4":
@@ -44,10 +44,10 @@ def compress(data: bytes, how: Compression) -> tuple[bytes, StoredAs]:
 
 
 def decompress(stored: bytes, stored_as: int) -> bytes:
-    """Return the block that ``stored`` holds.
+    """Return the uncompressed block.
 
     Raises:
-        ValueError: the bytes are no such block.
+        ValueError: The compression type is unknown, or the bytes cannot be decompressed.
     """
     if stored_as == StoredAs.PLAIN:
         return stored

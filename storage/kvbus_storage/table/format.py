@@ -1,4 +1,4 @@
-"""Bytes of a table (SSTable) around its data blocks: block trailer, index, footer. No input or output.
+"""The SSTable format apart from data blocks: block trailers, the index and the footer. This module performs no I/O.
 
 Source: FORMATS.md, "Table".
 """
@@ -25,7 +25,7 @@ _FOOTER = Struct("<IQQQQQQQ")
 _CRC_BYTES = 4
 _TRAILER_BYTES = 1 + _CRC_BYTES
 _RESIDUE = 0x48674BC7
-"""The CRC32C of any bytes with their own CRC32C after them."""
+"""The CRC32C of any byte string followed by its own CRC32C."""
 
 FOOTER_BYTES = _FRONT.size + _FOOTER.size
 
@@ -35,7 +35,7 @@ table_name, table_number = _NAMES.name, _NAMES.number
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Footer:
-    """The last bytes of a table: where its parts lie and what they count."""
+    """The footer of a table, which has the offsets of its sections and its entry counts."""
 
     number: int
     filter_offset: int
@@ -48,10 +48,10 @@ class Footer:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """Where a table's blocks lie.
+    """The index of a table's data blocks.
 
-    Block i holds the keys above ``separators[i - 1]`` and up to ``separators[i]``, in the bytes from ``bounds[i]`` to
-    ``bounds[i + 1]``.
+    Block i contains the keys with ``separators[i - 1] < key <= separators[i]``. It occupies the bytes from
+    ``bounds[i]`` to ``bounds[i + 1]``.
     """
 
     first_key: bytes
@@ -61,7 +61,7 @@ class Index:
 
 
 def encode_stored(block: bytes, how: Compression) -> bytes:
-    """Encode a block as it lies in the file: compressed where that is worth it, with its trailer."""
+    """Encode a block for storage, compressing it if that is worthwhile and appending its trailer."""
     stored, stored_as = compress(block, how)
     body = stored + bytes((stored_as,))
     return body + extend(0, body).to_bytes(_CRC_BYTES, "little")
@@ -71,7 +71,7 @@ def decode_stored(data: bytes) -> bytes:
     """Return the block that :func:`encode_stored` encoded.
 
     Raises:
-        FormatError: it fails its check.
+        FormatError: The block fails its checksum or cannot be decompressed.
     """
     if len(data) < _TRAILER_BYTES or extend(0, data) != _RESIDUE:
         raise FormatError("fails its check")
@@ -82,21 +82,17 @@ def decode_stored(data: bytes) -> bytes:
 
 
 def stored_as(data: bytes) -> int:
-    """Return how the bytes of a stored block lie, which nothing has checked: a :class:`StoredAs` if it is whole."""
+    """Return a stored block's compression byte without validation. It is a :class:`StoredAs` if the block is intact."""
     return data[-_TRAILER_BYTES]
 
 
 def encode_index(first_key: bytes, last_key: bytes, separators: Sequence[bytes], sizes: Sequence[int]) -> bytes:
-    """Encode the index of blocks that take ``sizes`` bytes of the file, from its start on."""
+    """Encode the index for consecutive blocks of the given ``sizes``, starting at the beginning of the file."""
     return pack_column([first_key, last_key]) + pack_column(separators) + Struct(f"<{len(sizes)}I").pack(*sizes)
 
 
 def decode_index(data: bytes) -> Index:
-    """Decode the index.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Decode the index, or raise ``FormatError`` if it is malformed."""
     try:
         (first_key, last_key), at = unpack_full_column(data)
         separators, at = unpack_full_column(data, at)
@@ -107,11 +103,7 @@ def decode_index(data: bytes) -> Index:
 
 
 def count_blocks(data: bytes) -> int:
-    """Return the number of blocks that an encoded index tells of.
-
-    Raises:
-        FormatError: it is not one.
-    """
+    """Return the number of blocks in an encoded index, or raise ``FormatError`` if it is malformed."""
     try:
         _, at = unpack_full_column(data)
         return count_items(data, at)
@@ -120,7 +112,6 @@ def count_blocks(data: bytes) -> int:
 
 
 def encode_footer(footer: Footer) -> bytes:
-    """Encode the footer."""
     body = _FOOTER.pack(
         VERSION,
         footer.number,
@@ -138,8 +129,8 @@ def decode_footer(data: bytes) -> Footer:
     """Decode the footer.
 
     Raises:
-        FormatError: it is cut short or fails its check.
-        VersionError: a newer kvbus wrote it.
+        FormatError: The footer is truncated or fails its checksum.
+        VersionError: A newer version of kvbus wrote the footer.
     """
     if len(data) != FOOTER_BYTES:
         raise FormatError("is cut short")
@@ -162,7 +153,7 @@ def decode_footer(data: bytes) -> Footer:
 
 
 def separator(before: bytes, after: bytes) -> bytes:
-    """Return the shortest key that is not below ``before`` and below ``after``."""
+    """Return a short key with ``before <= key < after``, like LevelDB's ``FindShortestSeparator``."""
     for length, (low, high) in enumerate(zip(before, after, strict=False)):
         if low != high:
             if low + 1 < high and length + 1 < len(before):

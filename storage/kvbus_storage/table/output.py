@@ -1,4 +1,4 @@
-"""Writing sorted entries as tables of a bounded size, cut where the next level wants them cut."""
+"""The output stage of background jobs, which writes sorted entries as size-limited tables split at the guards."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from kvbus_storage.table.format import table_name
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, TableMeta, TableWriter
 
 _MOST_REMOVALS = 16_384
-"""Removed keys in a table, about: what a compaction rewrites to bring them down grows with their number."""
+"""The approximate limit on tombstones per table. The cost of compacting a table grows with their number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputPlan:
-    """How tables are to be written.
+    """The settings for writing a sequence of tables, which are numbered consecutively from ``first_number``.
 
-    ``first_number`` is the first one's, the others follow. A table ends before a key of ``guards`` (ascending), and
-    where it has ``table_bytes`` of keys and records, or many removed keys. ``lsn`` is that of the newest batch that may
-    be in them. A sync covers about ``sync_bytes``; ``give_way`` is called between two blocks.
+    A table ends before each key in the sorted ``guards``. It also ends when it has ``table_bytes`` of keys and records,
+    or many tombstones. ``lsn`` is the LSN of the newest batch that the tables may contain. Each fsync covers about
+    ``sync_bytes``. ``give_way`` is called between blocks.
     """
 
     first_number: int
@@ -39,10 +39,10 @@ class OutputPlan:
 
 
 def write_tables(disk: Disk, chunks: Iterable[Chunk], plan: OutputPlan) -> list[TableMeta]:
-    """Write ``chunks``, whose keys ascend, as tables; their files and names are durable.
+    """Write the sorted ``chunks`` as tables, and make the files and their directory entries durable.
 
     Raises:
-        OSError: the disk is full or failing. Of the files those are left that could not be removed.
+        OSError: The disk is full or has failed. The partial output has been deleted as far as possible.
     """
     output = _Output(disk, plan)
     try:

@@ -1,4 +1,4 @@
-"""Reading one table.
+"""The SSTable reader.
 
 Source: FORMATS.md, "Table".
 """
@@ -36,17 +36,18 @@ logger = logging.getLogger(__name__)
 _BLOCK_BITS = 32
 _WINDOW_BLOCKS = 32
 _SEPARATOR_BYTES = 80
-"""What a block's place in the index takes in memory, about: a short bytes object, two pointers and an offset."""
+"""The approximate memory usage of one index entry: a short bytes object, two pointers and an offset."""
 
 Part = TypeVar("Part")
 
 
 class Table:
-    """A table opened for reading: its filter and its index are in memory, its blocks come through ``cache``.
+    """An open table. Its filter and index are in memory, and its blocks are read through ``cache``.
 
-    ``index`` is the encoded one, whose check has been made. It is decoded when it is needed first: to do so for all
-    that a job has written would hold up a node's loop.
-    ``hidden`` holds the ranges of keys, ``(start, end)`` half open, that were dropped after the table was written.
+    ``index`` is the encoded index, whose checksum has been verified. It is decoded on first use, because decoding the
+    indexes of all of a job's output tables at once would block the event loop.
+
+    ``hidden`` lists the half-open ``(start, end)`` key ranges that were deleted after the table was written.
     """
 
     __slots__ = (
@@ -81,7 +82,7 @@ class Table:
         self._separators: list[bytes] = []
         self._bounds: array[int] = array("Q")
         self._cache = cache
-        # Those in memory; the cache lets them go.
+        # The cached blocks. The cache clears an entry when it evicts the block.
         self._blocks = Blocks([None] * blocks)
         self._first_number = meta.number << _BLOCK_BITS
 
@@ -91,10 +92,10 @@ class Table:
         return len(self._separators or self._load_index())
 
     def find(self, key: bytes) -> bytes | None:
-        """Return what stands at ``key``, between the first and the last one: a record, REMOVED, or None.
+        """Return the record at ``key``, REMOVED for a tombstone, or None. The key must be within the table's range.
 
         Raises:
-            CorruptionError: the block is damaged.
+            CorruptionError: The block is corrupt.
         """
         index = bisect_left(self._separators or self._load_index(), key)
         block = self._blocks[index]
@@ -106,7 +107,7 @@ class Table:
         return block.find(key)
 
     def without(self, start: bytes, end: bytes) -> Table:
-        """Return the same table with the keys from ``start`` up to ``end`` dropped."""
+        """Return a view of this table in which the keys with ``start <= key < end`` are deleted."""
         if start >= end or start > self.last_key or self.first_key >= end or (start, end) in self.hidden:
             return self
         twin = copy(self)
@@ -114,7 +115,7 @@ class Table:
         return twin
 
     def visible(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the parts of the range from ``start`` up to ``end`` that were not dropped, in order."""
+        """Return the parts of the half-open range ``start`` to ``end`` that have not been deleted, in order."""
         parts: list[tuple[bytes, bytes]] = []
         for hidden_from, hidden_to in sorted(self.hidden):
             if start < hidden_from:
@@ -126,41 +127,40 @@ class Table:
 
     @property
     def is_hidden(self) -> bool:
-        """Say whether all of its keys were dropped."""
+        """Whether range deletions cover all of the table's keys."""
         return bool(self.hidden) and not self.visible(self.first_key, self.last_key + b"\0")
 
     def hides(self, key: bytes) -> bool:
-        """Say whether ``key`` lies in a dropped range."""
+        """Return whether ``key`` is in a deleted range."""
         return any(start <= key < end for start, end in self.hidden)
 
     def block_of(self, key: bytes) -> int:
-        """Return the number of the first block that may hold ``key`` or what follows it; :attr:`blocks` if none."""
+        """Return the first block that may contain ``key`` or a later key, or :attr:`blocks` if there is none."""
         return bisect_left(self._separators or self._load_index(), key)
 
     def is_cached(self, block: int) -> bool:
-        """Say whether a block is in memory."""
         return self._blocks[block] is not None
 
     def entries(self, block: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys in a block and what stands at them; the cache is asked and left as it is.
+        """Return a block's keys and records. This uses the cache but does not modify it.
 
         Raises:
-            CorruptionError: the block is damaged.
+            CorruptionError: The block is corrupt.
         """
         cached = self._blocks[block]
         return (self._read_block(block) if cached is None else cached).entries()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield the entries with ``start <= key < end`` in order, some at a time.
+        """Yield the entries with ``start <= key < end`` in order, in chunks.
 
         Raises:
-            CorruptionError: a block is damaged.
+            CorruptionError: A block is corrupt.
         """
         block, count = self.block_of(start), 1
         while block < self.blocks:
             keys, records = self._entries_of(block, min(block + count, self.blocks))
             block += count
-            # Most scans are short; a long one reads more and more at once.
+            # Most scans are short, so the readahead starts small and doubles.
             count = min(2 * count, _WINDOW_BLOCKS)
             low, high = bisect_left(keys, start), bisect_left(keys, end)
             if low < high:
@@ -169,7 +169,6 @@ class Table:
                 return
 
     def close(self) -> None:
-        """Release the file."""
         self.file.close()
 
     def _load_index(self) -> list[bytes]:
@@ -183,7 +182,7 @@ class Table:
         return self._separators
 
     def _entries_of(self, first: int, last: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the entries of the blocks from ``first`` up to ``last``; the cache is asked of a single one only."""
+        """Return the entries of blocks ``first`` to ``last - 1``. Only a single-block read uses the cache."""
         if last - first == 1:
             return self.entries(first)
         return read_entries(self.file, self._bounds, first, last, table_name(self.number))
@@ -195,44 +194,44 @@ class Table:
 
 
 class DamagedTable(Table):
-    """Stands for a table that cannot be opened: whatever is looked for in its range of keys meets the damage."""
+    """A placeholder for a table that cannot be opened. Every read in its key range raises ``CorruptionError``."""
 
     def __init__(self, file: ReadFile, meta: TableMeta, cache: BlockCache, damage: CorruptionError) -> None:
         super().__init__(file, meta, Filter.of_hashes([]), encode_index(b"", b"", [], []), 0, cache)
         self.bloom = _Anything()
-        # An error that is raised keeps the frames that it went through, and all that these hold: so each gets a copy.
+        # A raised exception keeps its stack frames and their variables alive, so each read raises a copy.
         self._damage = copy(damage)
 
     def find(self, key: bytes) -> bytes | None:
-        """Raise the error that opening it has met."""
+        """Raise the error that occurred when the table was opened."""
         raise copy(self._damage)
 
     def is_cached(self, block: int) -> bool:
-        """Say no."""
+        """Return False, because the table has no readable blocks."""
         return False
 
     def entries(self, block: int) -> tuple[list[bytes], list[bytes]]:
-        """Raise the error that opening it has met."""
+        """Raise the error that occurred when the table was opened."""
         raise copy(self._damage)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Raise the error that opening it has met."""
+        """Raise the error that occurred when the table was opened."""
         raise copy(self._damage)
 
 
 class _Anything:
-    """A filter that rules nothing out."""
+    """A filter that matches every key."""
 
     def __contains__(self, hashed: object) -> bool:
         return True
 
 
 def open_table(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
-    """Open the table that ``meta`` names.
+    """Open the table that ``meta`` describes.
 
     Raises:
-        CorruptionError: it is missing, or its filter, index or footer is damaged.
-        ConfigError: a newer kvbus wrote it.
+        CorruptionError: The table is missing, or its filter, index or footer is corrupt.
+        ConfigError: A newer version of kvbus wrote the table.
     """
     file = _open_file(disk, meta)
     try:
@@ -243,11 +242,11 @@ def open_table(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
 
 
 def open_table_or_damage(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
-    """Open the table that ``meta`` names; where it is damaged, return what stands for it.
+    """Open the table that ``meta`` describes, or return a placeholder if it is corrupt.
 
     Raises:
-        CorruptionError: it is missing.
-        ConfigError: a newer kvbus wrote it.
+        CorruptionError: The table is missing.
+        ConfigError: A newer version of kvbus wrote the table.
     """
     file = _open_file(disk, meta)
     try:
@@ -284,8 +283,8 @@ def read_footer(file: ReadFile, name: str) -> Footer:
     """Read a table's footer.
 
     Raises:
-        CorruptionError: it is damaged.
-        ConfigError: a newer kvbus wrote it.
+        CorruptionError: The footer is corrupt.
+        ConfigError: A newer version of kvbus wrote the table.
     """
     at = max(file.size - FOOTER_BYTES, 0)
     try:
@@ -297,23 +296,19 @@ def read_footer(file: ReadFile, name: str) -> Footer:
 
 
 def read_index(file: ReadFile, footer: Footer, name: str) -> Index:
-    """Read a table's index.
-
-    Raises:
-        CorruptionError: it is damaged.
-    """
+    """Read a table's index, or raise ``CorruptionError`` if it is corrupt."""
     return _read_part(file, footer.index_offset, footer.index_end, name, "index", decode_index)
 
 
 def read_entries(
     file: ReadFile, bounds: array[int], first: int, last: int, name: str
 ) -> tuple[list[bytes], list[bytes]]:
-    """Read the keys in the blocks from ``first`` up to ``last`` and what stands at them, with one read.
+    """Read the keys and records of blocks ``first`` to ``last - 1`` with a single read.
 
-    Block i lies between ``bounds[i]`` and ``bounds[i + 1]``.
+    Block i occupies the bytes from ``bounds[i]`` to ``bounds[i + 1]``.
 
     Raises:
-        CorruptionError: a block is damaged.
+        CorruptionError: A block is corrupt.
     """
     begin = bounds[first]
     data = file.read(begin, bounds[last] - begin)

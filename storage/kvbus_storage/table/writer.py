@@ -1,4 +1,4 @@
-"""Writing one table: ascending entries in, a synced file out.
+"""The SSTable writer, which turns sorted entries into an fsynced file.
 
 Source: FORMATS.md, "Table".
 """
@@ -26,15 +26,15 @@ from kvbus_storage.table.format import (
 from kvbus_storage.tombstone import REMOVED
 
 SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
-"""Bytes that are written and synced at once: another file's sync waits for whatever a longer one has in flight."""
+"""The number of bytes per write and fsync. An fsync of another file has to wait for the bytes that are in flight."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableMeta:
-    """What the manifest says of a table.
+    """The metadata that the manifest stores for a table.
 
-    ``size_bytes`` is the file's, ``data_bytes`` that of its keys and records. ``lsn`` is that of the newest batch that
-    may be in it; ``removals`` of its ``entries`` are removed keys.
+    ``size_bytes`` is the file size, and ``data_bytes`` is the total size of the keys and records. ``lsn`` is the LSN of
+    the newest batch that the table may contain. ``removals`` is the number of ``entries`` that are tombstones.
     """
 
     number: int
@@ -78,7 +78,7 @@ class TableWriter:
         self.data_bytes = 0
 
     def add(self, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Add entries after the present ones; both lists are as long, ``keys`` ascend."""
+        """Append entries. ``keys`` must continue in ascending order, and both lists must have the same length."""
         if not keys:
             return
         if not self._entries:
@@ -94,10 +94,10 @@ class TableWriter:
         self._cut_blocks(keep_rest=True)
 
     def finish(self, lsn: int) -> TableMeta:
-        """Write what is left, the filter, the index and the footer; sync and close the file.
+        """Write the remaining blocks, the filter, the index and the footer. Then fsync and close the file.
 
         Raises:
-            OSError: the disk is full or failing; what was written is a leftover.
+            OSError: The disk is full or has failed. The partial file is left as an orphan.
         """
         self._cut_blocks(keep_rest=False)
         filter_offset = sum(self._sizes)
@@ -129,7 +129,7 @@ class TableWriter:
         )
 
     def abandon(self) -> None:
-        """Close the file as it is; it is a leftover."""
+        """Close the unfinished file, leaving it as an orphan."""
         self._file.close()
 
     def _cut_blocks(self, *, keep_rest: bool) -> None:

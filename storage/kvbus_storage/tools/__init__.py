@@ -1,1 +1,1 @@
-"""What looks at the engine's files from outside: it reads, and never writes."""
+"""Read-only tools for inspecting and verifying the engine's files."""

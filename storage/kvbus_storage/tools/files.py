@@ -1,4 +1,4 @@
-"""The engine's tools as kvbus finds them."""
+"""The plug-in entry point for the inspection and verification tools."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from kvbus_storage.tools.verification import verify
 
 
 class FileTools:
-    """The :class:`~kvbus.ports.engine_tools.EngineTools` of both engines, which share their files."""
+    """The :class:`~kvbus.ports.engine_tools.EngineTools` of the LSM and memory engines, which share file formats."""
 
     def inspect(self, file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-        """Tell what the file ``name`` holds (see the port)."""
+        """Describe the contents of the file ``name``."""
         return inspect(file, name, limit=limit, keys=keys)
 
     def verify(self, folder: Folder) -> Iterator[FileReport]:
-        """Read and check everything in ``folder`` (see the port)."""
+        """Read and verify every file in ``folder``."""
         return verify(folder)

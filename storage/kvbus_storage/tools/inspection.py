@@ -1,4 +1,4 @@
-"""What one file of the engine holds, for people: a segment of the log, a table, a manifest or the log base."""
+"""Human-readable inspection of a log segment, table, manifest or log base."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _LOG, _BASE, _TABLE, _MANIFEST = b"KVBUSLOG", b"KVBUSBAS", b"KVBUSTBL", b"KVBUSM
 
 
 def inspect(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-    """Tell what the file ``name`` holds (see the port)."""
+    """Describe the contents of the file ``name``."""
     kind = _kind(file, name)
     try:
         if kind == _LOG:
@@ -35,7 +35,7 @@ def inspect(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
 
 
 def _kind(file: ReadFile, name: str) -> bytes | None:
-    """Return the magic of the file's kind: its own, and where that is damaged the one that the name calls for."""
+    """Return the magic bytes that identify the file's type. If they are corrupt, infer them from the file name."""
     front = file.read(0, _MAGIC_BYTES)
     if front in (_LOG, _BASE, _MANIFEST):
         return front

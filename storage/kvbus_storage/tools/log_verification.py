@@ -1,4 +1,4 @@
-"""The log of a directory, checked segment by segment.
+"""Verification of a data directory's commit log, segment by segment.
 
 Source: FORMATS.md, "Recovery".
 """
@@ -20,7 +20,7 @@ _KIND = "log"
 
 
 class LogVerification:
-    """Checks the segments among ``names`` from ``base`` on; None stands for the oldest one that is there."""
+    """Verifies the segments in ``names`` from ``base`` onwards, or from the oldest one if ``base`` is None."""
 
     def __init__(self, folder: Folder, names: Sequence[str], base: int | None) -> None:
         self._folder = folder
@@ -28,11 +28,11 @@ class LogVerification:
         self._base = base if base is not None else numbers[0] if numbers else 1
         self._below = [number for number in numbers if number < self._base]
         self._there = [number for number in numbers if number >= self._base]
-        # Where the segment before ends and its newest LSN; None after damage, or where nothing is known of it.
+        # The previous segment's end offset and newest LSN, or None if that segment is corrupt or unknown.
         self._before: tuple[int, int] | None = (0, 0) if self._base == 1 else None
 
     def reports(self) -> Iterator[FileReport]:
-        """Yield a report a segment, in order, the missing ones included."""
+        """Yield a report for each segment in order, including missing segments."""
         for number in self._below:
             yield leftover(self._folder, segment_name(number), _KIND, f"the log counts from segment {self._base} on")
         if not self._there:
@@ -40,7 +40,7 @@ class LogVerification:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
             return
         last = self._there[-1]
-        # A log that begins after segment 1 was given its first segment, header and all, before anything named it.
+        # A base segment other than segment 1 had a complete header before it became the base.
         may_be_unborn = last > self._base or self._base == 1
         unborn = last if may_be_unborn and self._is_unborn(last) else None
         if unborn is not None:
@@ -84,7 +84,7 @@ class LogVerification:
         try:
             return decode_header(self._folder.read(segment_name(number), 0, HEADER_BYTES))
         except (FormatError, VersionError, CorruptionError, OSError):
-            # That file's own report says so.
+            # The error appears in the report for that segment.
             return None
 
     def _is_unborn(self, number: int) -> bool:

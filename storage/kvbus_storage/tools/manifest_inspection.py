@@ -1,4 +1,4 @@
-"""What one manifest says, for people: each edit in words, then what counts in the end."""
+"""Human-readable inspection of a manifest, which shows each edit and the resulting state."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _TABLE_COLUMNS = ("level", "run", "table", "entries", "removed", "bytes", "LSN",
 
 
 def inspect_manifest(file: ReadFile, name: str, *, limit: int) -> Inspection:
-    """Tell what a manifest says.
+    """Describe the contents of a manifest.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the manifest.
     """
     scan = ManifestScan(file.read(0, file.size), name)
     fields: dict[str, Cell] = {"manifest": scan.number, "edits": len(scan.edits), "ends": _ending(scan, file.size)}

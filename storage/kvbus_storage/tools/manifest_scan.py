@@ -1,4 +1,4 @@
-"""One manifest, edit by edit; what is damaged does not hide the rest.
+"""A manifest reader that continues past corruption.
 
 Source: FORMATS.md, "Manifest".
 """
@@ -25,7 +25,7 @@ _NUMBER = slice(16, 24)
 
 
 class PlacedEdit(NamedTuple):
-    """An edit and the bytes of its record."""
+    """An edit with the offset and size of its record."""
 
     offset: int
     size_bytes: int
@@ -33,13 +33,14 @@ class PlacedEdit(NamedTuple):
 
 
 class ManifestScan:
-    """Reads a manifest.
+    """Reads a manifest and collects its edits and any corruption.
 
-    ``edits`` are those that count, ``strays`` whole ones after the damage. ``is_whole`` says whether a start would
-    take it, ``whole`` is what the edits make together: None where they do not go together or there are none.
+    ``edits`` lists the edits that recovery would apply, and ``strays`` lists the valid edits after a corrupt record.
+    ``is_whole`` is true if recovery would accept the manifest. ``whole`` is the combined result of the edits, or None
+    if they are inconsistent or there are none.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the manifest.
     """
 
     def __init__(self, data: bytes, name: str) -> None:

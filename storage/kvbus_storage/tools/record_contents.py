@@ -1,4 +1,4 @@
-"""What one record of the log says, for people.
+"""Human-readable descriptions of log records.
 
 Source: FORMATS.md, "Log record".
 """
@@ -26,7 +26,10 @@ _NAMES = {kind.value: kind.name for kind in Kind}
 
 
 class Contents(NamedTuple):
-    """The ``keys`` that a record is about and what stands at each: a record's bytes, or a word. ``words`` is short."""
+    """The decoded contents of a log record.
+
+    ``standing`` has a record size or a label for each of ``keys``. ``words`` is a short summary.
+    """
 
     keys: Sequence[bytes]
     standing: Sequence[Cell]
@@ -34,7 +37,6 @@ class Contents(NamedTuple):
 
 
 def kind_name(kind: int) -> str:
-    """Return the name of a record's kind."""
     return _NAMES.get(kind, f"kind {kind}")
 
 
@@ -42,7 +44,7 @@ def contents_of(record: LogRecord) -> Contents:
     """Decode a record's payload.
 
     Raises:
-        FormatError: it is not what its kind says.
+        FormatError: The payload does not match the record type.
     """
     if record.kind == Kind.RECORD:
         keys, records = decode_batch(record.payload)
@@ -74,7 +76,7 @@ def contents_of(record: LogRecord) -> Contents:
 
 
 def range_text(start: bytes, end: bytes) -> str:
-    """Return a range of keys, half open, in few characters."""
+    """Return a short description of a half-open key range."""
     return f"{engine_key_text(start, _BOUND_CHARACTERS)} up to {engine_key_text(end, _BOUND_CHARACTERS)}"
 
 

@@ -1,4 +1,4 @@
-"""Reports on single files of a verification, and what stands between a file and its report."""
+"""Helpers that build the per-file reports of a verification."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvbus_storage.format_error import VersionError
 
 
 class Findings(NamedTuple):
-    """What reading a file has shown; see :class:`~kvbus.ports.engine_tools.FileReport`."""
+    """The result of checking one file. See :class:`~kvbus.ports.engine_tools.FileReport`."""
 
     holds: str
     damage: Sequence[Damage] = ()
@@ -20,10 +20,10 @@ class Findings(NamedTuple):
 
 
 def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Findings]) -> FileReport:
-    """Open the file, have it checked and report; what cannot be read is damaged.
+    """Open a file, run ``check`` on it and return its report. An unreadable file is reported as damaged.
 
     Raises:
-        ConfigError: this user may not read it.
+        ConfigError: The current user has no permission to read the file.
     """
     size_bytes = 0
     try:
@@ -55,18 +55,18 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
 
 
 def missing(name: str, kind: str, why: str) -> FileReport:
-    """Report that a file is not there although it must be."""
+    """Return the report for a required file that is missing."""
     damage = [Damage(None, f"the file is missing: {why}")]
     return FileReport(name=name, kind=kind, state="damaged", size_bytes=0, holds="", damage=damage)
 
 
 def leftover(folder: Folder, name: str, kind: str, why: str) -> FileReport:
-    """Report that a file counts no more."""
+    """Return the report for an obsolete file."""
     return FileReport(name=name, kind=kind, state="leftover", size_bytes=size_of(folder, name), holds=why)
 
 
 def size_of(folder: Folder, name: str) -> int:
-    """Return the bytes in a file, 0 where it cannot be opened."""
+    """Return the size of a file, or 0 if it cannot be opened."""
     try:
         file = folder.open(name)
     except OSError:
@@ -78,10 +78,10 @@ def size_of(folder: Folder, name: str) -> int:
 
 
 def in_order(damage: Sequence[Damage]) -> list[Damage]:
-    """Return damage in the order of the file's bytes."""
+    """Sort the findings by file offset."""
     return sorted(damage, key=lambda each: each.offset or 0)
 
 
 def counted(count: int, one: str, many: str = "") -> str:
-    """Return a count and its noun."""
+    """Format a count with the singular or plural form of its noun."""
     return f"{count:,} {one if count == 1 else many or one + 's'}"

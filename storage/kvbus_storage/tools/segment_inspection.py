@@ -1,4 +1,4 @@
-"""What one segment of the log holds, for people."""
+"""Human-readable inspection of a log segment."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _COLUMNS = ("offset", "LSN", "kind", "keys", "bytes", "synced", "holds")
 
 
 def inspect_segment(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-    """Tell what a segment holds, and where and why it ends.
+    """Describe a segment's records, and where and why they end.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the segment.
     """
     if file.size and is_zero(file, 0):
         return _blank(file)

@@ -1,4 +1,4 @@
-"""One segment of the log, read by the rules of a recovery, which go on after what is damaged and change nothing.
+"""A read-only log segment scanner that applies the recovery rules but continues past corruption.
 
 Source: FORMATS.md, "Recovery".
 """
@@ -30,13 +30,13 @@ _NUMBER = slice(16, 24)
 
 
 class SegmentScan:
-    """Reads a segment.
+    """Reads a segment and collects its records and any corruption.
 
-    ``known_end`` is where the next segment's header says that this one's records end; None for the last segment.
-    ``damage`` and all other findings are whole once :meth:`records` has ended.
+    ``known_end`` is this segment's end offset according to the next segment's header, or None for the last segment.
+    ``damage`` and the other findings are complete only after :meth:`records` is exhausted.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the segment.
     """
 
     def __init__(self, file: ReadFile, name: str, known_end: int | None = None) -> None:
@@ -54,7 +54,7 @@ class SegmentScan:
         self.ending = ""
 
     def records(self) -> Iterator[tuple[LogRecord, Contents | None]]:
-        """Yield the records that follow each other from the header on, with what they say where that can be told."""
+        """Yield the consecutive valid records, each with its decoded contents or None if they are malformed."""
         for record in read_records(self._file, self.number, self._limit):
             self.count += 1
             self._check_lsn(record)
@@ -64,7 +64,7 @@ class SegmentScan:
         self._find_ending()
 
     def contents(self, record: LogRecord) -> Contents | None:
-        """Return what a record says; None, and a damage more, where it does not say what its kind must."""
+        """Decode a record. If its payload is malformed, add a finding to ``damage`` and return None."""
         try:
             return contents_of(record)
         except FormatError as error:
@@ -72,7 +72,7 @@ class SegmentScan:
             return None
 
     def strays(self) -> Iterator[LogRecord]:
-        """Yield the valid records after the end, wherever they begin."""
+        """Search the bytes after the last consecutive record, and yield any valid records."""
         offset = self.end + 1
         while True:
             record = self._record_at(offset)

@@ -1,4 +1,4 @@
-"""What one table holds, for people."""
+"""Human-readable inspection of a table."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _COLUMNS = ("offset", "stored", "as", "bytes", "entries", "removed", "up to")
 
 
 def inspect_table(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-    """Tell what a table holds.
+    """Describe the contents of a table.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the table.
     """
     scan = TableScan(file, name)
     blocks = Listing(of="blocks", columns=_COLUMNS, keys=("up to",), limit=limit)

@@ -1,4 +1,4 @@
-"""One table, read and checked block by block; what is damaged does not hide the rest.
+"""A table scanner that verifies every block and continues past corruption.
 
 Source: FORMATS.md, "Table".
 """
@@ -39,7 +39,7 @@ Part = TypeVar("Part")
 
 
 class Block(NamedTuple):
-    """A data block; ``keys`` and ``records`` are empty and ``way`` is "damaged" where it cannot be read."""
+    """A scanned data block. If it is unreadable, ``keys`` and ``records`` are empty and ``way`` is "damaged"."""
 
     number: int
     offset: int
@@ -51,17 +51,17 @@ class Block(NamedTuple):
 
     @property
     def removals(self) -> int:
-        """How many of the keys are removed ones."""
+        """The number of tombstones in the block."""
         return sum(record is REMOVED for record in self.records)
 
 
 class TableScan:
-    """Reads a table; ``meta`` is what the manifest says of it, None where nobody asks the manifest.
+    """Reads and verifies a table. ``meta`` is its manifest entry, or None to skip the comparison with the manifest.
 
-    ``damage`` is whole once :meth:`blocks` has ended.
+    ``damage`` is complete only after :meth:`blocks` is exhausted.
 
     Raises:
-        VersionError: a newer kvbus wrote it.
+        VersionError: A newer version of kvbus wrote the table.
     """
 
     def __init__(self, file: ReadFile, name: str, meta: TableMeta | None = None) -> None:
@@ -82,13 +82,13 @@ class TableScan:
 
     @property
     def false_positive_rate(self) -> float:
-        """The share of absent keys that the filter lets through, in theory. Source: FORMATS.md, "Table"."""
+        """The theoretical false positive rate of the Bloom filter. Source: FORMATS.md, "Table"."""
         if self.footer is None or not self.filter_bits:
             return 0.0
         return float((1 - exp(-self.probes * self.footer.entries / self.filter_bits)) ** self.probes)
 
     def blocks(self) -> Iterator[Block]:
-        """Yield the data blocks in order, also those that cannot be read."""
+        """Yield the data blocks in order, including unreadable ones."""
         if self.index is None or self.footer is None:
             return
         entries = removals = denied = 0
@@ -204,10 +204,10 @@ class TableScan:
 
 
 def _decoded(block: bytes) -> tuple[list[bytes], list[bytes]]:
-    """Decode a block that passed its check, but that a fault of the writer may have made wrong.
+    """Decode a block that has a valid checksum but may be malformed because of a bug in the writer.
 
     Raises:
-        FormatError: it is none.
+        FormatError: The block is malformed.
     """
     try:
         keys, records = DataBlock(block).entries()

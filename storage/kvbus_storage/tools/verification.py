@@ -1,6 +1,6 @@
-"""All that the engine keeps in a directory, checked by the rules of its start, with nothing changed.
+"""Read-only verification of a data directory, using the same rules as recovery.
 
-A start stops at the first damage; this goes on to the last file.
+Recovery stops at the first corruption, whereas verification checks every file.
 
 Source: FORMATS.md, "Recovery" and "Manifest".
 """
@@ -28,12 +28,12 @@ _KEY_CHARACTERS = 40
 
 
 def verify(folder: Folder) -> Iterator[FileReport]:
-    """Check everything in ``folder``, and yield a report a file (see the port)."""
+    """Verify everything in ``folder`` and yield one report per file."""
     return _Verification(folder).reports()
 
 
 class _Verification:
-    """One pass over a directory. ``_whole`` is what the manifest that counts says; None where there is none."""
+    """One pass over a directory. ``_whole`` is the state in the current manifest, or None if there is none."""
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
@@ -59,7 +59,7 @@ class _Verification:
         return sorted(number for name in self._names if (number := number_of(name)) is not None)
 
     def _manifest_reports(self) -> Iterator[FileReport]:
-        """Report on all manifests, newest first: the highest whole one counts."""
+        """Report on all manifests, newest first. The newest intact manifest is the current one."""
         damaged: list[FileReport] = []
         counting: str | None = None
         for name in map(manifest_name, self._manifests):
@@ -68,14 +68,14 @@ class _Verification:
                 continue
             report = checked(self._folder, name, _MANIFEST, partial(self._check_manifest, name))
             if self._scan is None:
-                # Nobody can tell whether it counts: it cannot be read, or a newer version wrote it.
+                # The manifest is unreadable or from a newer version, so it is unknown whether it is current.
                 yield report
                 continue
             if not self._scan.is_whole:
                 damaged.append(report)
                 continue
             counting, self._whole = name, self._scan.whole
-            # The one before it is removed only when a new one is whole and synced.
+            # Newer corrupt manifests were still being written, since this one is deleted only after they are durable.
             for each in damaged:
                 yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} counts")
             yield report
@@ -89,7 +89,7 @@ class _Verification:
         self._base = None if self._whole is None else self._whole.base
 
     def _is_first_start(self, damaged: Sequence[FileReport]) -> bool:
-        """Say whether the one manifest is the very first, has no whole edit, and there is no table for it to name."""
+        """Return whether the only manifest is the first one, has no complete edit, and there are no tables."""
         first = manifest_name(1)
         if [report.name for report in damaged] != [first] or self._numbers(table_number):
             return False
@@ -117,7 +117,7 @@ class _Verification:
                 yield checked(self._folder, name, _TABLE, partial(_check_table, name, added))
 
     def _base_reports(self) -> Iterator[FileReport]:
-        """Report on the log base, which counts where there is no manifest."""
+        """Report on the log base, which is used only if there is no manifest."""
         if BASE_NAME not in self._names:
             if not self._manifests and not self._numbers(table_number):
                 self._base = 1
@@ -147,7 +147,7 @@ def _check_table(name: str, added: AddedTable | None, file: ReadFile) -> Finding
 
 
 def _overlaps(added: list[AddedTable]) -> list[Damage]:
-    """Return what breaks the rule that tables of one run do not overlap."""
+    """Return a finding for each pair of adjacent tables in a run that overlap."""
     runs: dict[tuple[int, int], list[AddedTable]] = {}
     for each in added:
         runs.setdefault((each.level, each.run), []).append(each)
