@@ -90,8 +90,8 @@ class Controller:
         away = ", ".join(f"{member.name} is {member.status}" for member in view.living if member.status != "up")
         changes = [f"{name} has not joined yet" for name in self._provider.starting(view)]
         changes += [f"{member.name} is leaving" for member in view.living if member.is_leaving]
-        changes += [f"{name} has left and is about to end" for name in self._left]
-        changes += [f"{view.moving} replicas are on their way"] if view.moving else []
+        changes += [f"{name} has left and is about to be stopped" for name in self._left]
+        changes += [f"{view.moving} replicas are being rebalanced"] if view.moving else []
         self._history.append(
             Sample(
                 at=now, nodes=len(view.staying), load=view.load, disk=view.disk, away=away, change=", ".join(changes)

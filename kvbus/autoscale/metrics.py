@@ -17,12 +17,12 @@ class AutoscaleMetrics:
         self.registry = CollectorRegistry()
         self._rules = rules
         self._nodes = self._gauge("nodes", "Members that hold data and are not leaving.")
-        self._load = self._gauge("load", "Share of the time that the nodes' event loops work.")
-        self._disk = self._gauge("disk", "Share of its room that the fullest node's data take.")
-        self._target = self._gauge("target", "What the load is to be.")
+        self._load = self._gauge("load", "Mean utilisation of the nodes' event loops, from 0 to 1.")
+        self._disk = self._gauge("disk", "Highest disk utilisation of any node, from 0 to 1.")
+        self._target = self._gauge("target", "Target load, from 0 to 1.")
         self._decisions = Counter(
             "kvbus_autoscale_decisions",
-            "Looks at the cluster, by what was done: out, in or none; and why.",
+            "Scaling decisions, by step (out, in or none) and cause.",
             ["cluster", "step", "cause"],
             registry=self.registry,
         )

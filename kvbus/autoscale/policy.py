@@ -75,16 +75,16 @@ def decide(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
     """Decide the next step. ``history`` holds the samples of at least ``rules.window_seconds``, oldest first."""
     last = history[-1]
     if last.away:
-        return Decision(0, "member away", f"{last.away}: nothing changes until all members are up")
+        return Decision(0, "member away", f"{last.away}: scaling is suspended until all members are up")
     if last.change:
         return Decision(0, "change under way", last.change)
     quiet = now - _changed_at(history)
     if quiet < rules.pause:
-        return Decision(0, "pause", f"the members have been the same for {quiet:.0f} s of {rules.pause:.0f}")
+        return Decision(0, "pause", f"membership has been stable for {quiet:.0f} s of {rules.pause:.0f} s")
     if last.nodes < rules.min:
-        return Decision(1, "below min", f"{last.nodes} nodes are fewer than min, {rules.min}")
+        return Decision(1, "below min", f"the cluster has {last.nodes} nodes, fewer than min ({rules.min})")
     if last.nodes > rules.max:
-        return Decision(-1, "above max", f"{last.nodes} nodes are more than max, {rules.max}")
+        return Decision(-1, "above max", f"the cluster has {last.nodes} nodes, more than max ({rules.max})")
     return _by_target(rules, history, now)
 
 
@@ -92,22 +92,22 @@ def _by_target(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
     last = history[-1]
     figures = _figures(rules, last)
     if last.load is None:
-        return Decision(0, "load unknown", "not all nodes have said how busy they are")
+        return Decision(0, "load unknown", "not all nodes have reported their load")
     if wanted(rules, last) > last.nodes:
         if last.nodes == rules.max:
-            return Decision(0, "at max", f"{figures}; there are max nodes")
+            return Decision(0, "at max", f"{figures}; the cluster is at its maximum size")
         since = now - _begin(history, lambda each: each.load is None or wanted(rules, each) > last.nodes)
         if since < rules.out_after:
-            return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.out_after:.0f}")
+            return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.out_after:.0f} s")
         return Decision(1, "above target", figures)
     room = CALM * (last.nodes - 1)
     if wanted(rules, last) > room:
         return Decision(0, "on target", figures)
     if last.nodes == rules.min:
-        return Decision(0, "at min", f"{figures}; there are min nodes")
+        return Decision(0, "at min", f"{figures}; the cluster is at its minimum size")
     since = now - _begin(history, lambda each: each.load is not None and wanted(rules, each) <= room)
     if since < rules.in_after:
-        return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.in_after:.0f}")
+        return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.in_after:.0f} s")
     return Decision(-1, "below target", figures)
 
 
@@ -115,8 +115,8 @@ def _figures(rules: Rules, sample: Sample) -> str:
     count = max(1, ceil(round(wanted(rules, sample), 6)))
     load = sample.load or 0.0
     if sample.disk / rules.disk_target > load / rules.target:
-        return f"a disk of {sample.nodes} nodes is {sample.disk:.0%} full; {count} would do for {rules.disk_target:.0%}"
-    return f"{sample.nodes} nodes are {load:.0%} busy; {count} would do for {rules.target:.0%}"
+        return f"a disk is {sample.disk:.0%} full with {sample.nodes} nodes; {count} needed for {rules.disk_target:.0%}"
+    return f"{sample.nodes} nodes are {load:.0%} busy; {count} needed for {rules.target:.0%}"
 
 
 def _begin(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:

@@ -25,7 +25,7 @@ def _seconds(given: object) -> object:
     """Parse a duration such as ``90s``, ``2m`` or ``1h``. A bare number is in seconds."""
     found = _DURATION.fullmatch(given) if isinstance(given, str) else None
     if isinstance(given, str) and found is None:
-        raise ValueError("should be a time such as 90s, 2m or 1h")
+        raise ValueError("should be a duration such as 90s, 2m or 1h")
     return float(found[1]) * _UNITS[found[2]] if found else given
 
 
@@ -66,12 +66,12 @@ class AutoscaleSettings(Section):
     @model_validator(mode="after")
     def _fit(self) -> AutoscaleSettings:
         if self.max < self.min:
-            raise ValueError(f"max, {self.max}, is less than min, {self.min}")
+            raise ValueError(f"max ({self.max}) is less than min ({self.min})")
         for name in sorted(self.model_fields_set & _FOR.keys()):
             if self.provider not in _FOR[name]:
                 raise ValueError(f"{_option(name)} is for provider {' or '.join(_FOR[name])}, not {self.provider}")
         if self.dir and self.connect:
-            raise ValueError("--dir and --connect both say where the cluster is; give one of them")
+            raise ValueError("--dir and --connect are mutually exclusive; specify only one")
         return self
 
     @property
@@ -117,4 +117,4 @@ def _problem(kind: str, message: str, name: str) -> str:
         return f"there is no such setting; {f'did you mean {_option(close[0])}?' if close else 'see --help'}"
     if kind == "string_pattern_mismatch":
         return "should be HOST:PORT, such as 127.0.0.1:7404"
-    return "is missing; give it" if kind == "missing" else message.removeprefix("Value error, ")
+    return "is required" if kind == "missing" else message.removeprefix("Value error, ")

@@ -80,7 +80,7 @@ def _begun(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> St
     gone = departed(nodes, newest_document(nodes))
     running = [node for node in nodes if node.is_running() and not node.is_paused() and node not in gone]
     if not running:
-        raise ConfigError(f"no node runs; start them: kvbus cluster up --dir {shell_word(place.folder)}")
+        raise ConfigError(f"no node is running; start the cluster: kvbus cluster up --dir {shell_word(place.folder)}")
     node = _planned(place, nodes, name)
     check_ports([node])
     try:
@@ -113,7 +113,7 @@ def _planned(place: ClusterFolder, nodes: list[LocalNode], name: str | None, had
     if name is None:
         return node
     if name in taken:
-        raise ConfigError(f"{place.folder / name} is there already; choose another name, or delete it")
+        raise ConfigError(f"{place.folder / name} already exists; choose another name, or delete it")
     folder = place.folder.absolute() / name
     return replace(node, name=name, config=str(folder / "config.toml"), data_dir=str(folder / "data"))
 

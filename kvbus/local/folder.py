@@ -163,7 +163,7 @@ class ClusterFolder:
 
     def __init__(self, folder: Path) -> None:
         if _is_taken(folder):
-            raise ConfigError(f"{folder} is no folder; choose another --dir")
+            raise ConfigError(f"{folder} is not a directory; choose another --dir")
         self.folder = folder
         self.path = folder / "cluster.json"
 
@@ -202,7 +202,7 @@ class ClusterFolder:
             return [self._here(node) for node in self.listed()]
         except FileNotFoundError:
             make = f"kvbus cluster up --dir {shell_word(self.folder)}"
-            raise ConfigError(f"{self.folder} holds no cluster; make one: {make}") from None
+            raise ConfigError(f"{self.folder} contains no cluster; create one: {make}") from None
         except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
             raise ConfigError(f"{self.path} cannot be read ({error}); restore it, or choose another --dir") from error
 

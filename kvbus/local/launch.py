@@ -45,7 +45,7 @@ def start(node: LocalNode, within: Sequence[str] = ()) -> Started:
         ConfigError: The node's directory or configuration file is missing.
     """
     if not Path(node.config).is_file():
-        raise ConfigError(f"{node.config} is gone; restore it, or make a cluster in another --dir")
+        raise ConfigError(f"{node.config} is missing; restore it, or create a cluster in another --dir")
     log_start = node.log.stat().st_size if node.log.exists() else 0
     return Started(node, spawn(Path(node.config), node.log, within), log_start)
 
@@ -94,7 +94,7 @@ def wait_until_ready(
         for each in started:
             if each.process.poll() is not None:
                 said = last_line(each.node.log, each.log_start)
-                raise StartError(f"{each.node.name} ended while it started: {said or f'see {each.node.log}'}")
+                raise StartError(f"{each.node.name} exited during start-up: {said or f'see {each.node.log}'}")
         names = [node.name for node in nodes]
         answers = {node: readiness(node.http) for node in waiting}
         waiting = [node for node, answer in answers.items() if not _is_ready(answer, names)]
@@ -111,7 +111,7 @@ def wait_until_ready(
         if refusal is None:
             refused_until = now + _REFUSED_SECONDS
         elif now > refused_until:
-            raise StartError(f"the nodes do not take each other in: {refusal}")
+            raise StartError(f"the nodes reject each other: {refusal}")
         if now > give_up:
             late = waiting[0]
             said = last_line(late.log, 0)

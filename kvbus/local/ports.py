@@ -28,7 +28,7 @@ def check_ports(nodes: Sequence[LocalNode]) -> None:
             port = int(str(getattr(node, purpose)).rpartition(":")[2])
             if not _can_be_bound(port):
                 raise ConfigError(
-                    f"port {port} ({node.name}'s {purpose} port) is taken by another process; "
+                    f"port {port} ({node.name}'s {purpose} port) is in use by another process; "
                     f"choose others with --base-port, such as {free_base_port(len(nodes))}"
                 )
 

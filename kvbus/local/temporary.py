@@ -212,7 +212,7 @@ class TemporaryCluster:
 
     def _launch(self, name: str) -> Started:
         if self.nodes[name].is_running():
-            raise ConfigError(f"{name} is up; kill or stop it before you start it")
+            raise ConfigError(f"{name} is already running; kill or stop it before you start it")
         earlier = self._started.get(name)
         if earlier is not None:
             earlier.process.wait()

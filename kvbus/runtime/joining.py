@@ -57,7 +57,7 @@ def joined(
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
                     # Older releases do not know this operation.
                     fix = "; upgrade all members first" if "admin.join" in str(error) else ""
-                    raise ConfigError(f"{address} does not take {me.name} in: {error}{fix}") from error
+                    raise ConfigError(f"{address} rejected the join request of {me.name}: {error}{fix}") from error
                 reason = str(error)
             else:
                 return decode_document(cast("bytes", reply["document"])), voter
@@ -95,7 +95,7 @@ def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_s
         socket.connect(address)
         socket.send(request)
         if not socket.poll(int(timeout_seconds * 1000)):
-            raise ClientError("nobody answers, or only nodes that have its cluster's key")
+            raise ClientError("no response; the member is unreachable, or the cluster keys do not match")
         reply = decode_map(socket.recv())
     except (zmq.ZMQError, CborError) as error:
         raise ClientError(str(error)) from error

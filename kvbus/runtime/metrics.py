@@ -51,29 +51,29 @@ class NodeCollector(Collector):
             _add(quorums, pair, histogram)
         yield quorums
         failures = CounterMetricFamily(
-            "kvbus_quorum_failures", "Operations that missed their quorum.", labels=["reason"]
+            "kvbus_quorum_failures", "Operations that failed to reach their quorum.", labels=["reason"]
         )
         for reason, count in metrics.quorum_failures.items():
             failures.add_metric([reason], count)
         yield failures
         yield CounterMetricFamily(
             "kvbus_degraded",
-            "Puts, gets and deletes answered by fewer copies than the keyspace's r or w.",
+            "Puts, gets and deletes answered by fewer replicas than the keyspace's r or w.",
             value=metrics.degraded_total,
         )
-        fsync = HistogramMetricFamily("kvbus_wal_fsync_seconds", "Time of one sync of the commit log.", labels=[])
+        fsync = HistogramMetricFamily("kvbus_wal_fsync_seconds", "Duration of one fsync of the commit log.", labels=[])
         _add(fsync, (), metrics.fsync_seconds)
         yield fsync
         siblings = HistogramMetricFamily(
             "kvbus_siblings",
-            "Siblings that a coordinated write left at its key; over 25 somebody forgets ctx.",
+            "Siblings at a key after a coordinated write. Over 25 suggests an outdated or empty ctx.",
             labels=[],
         )
         _add(siblings, (), metrics.siblings)
         yield siblings
         members = GaugeMetricFamily(
             "kvbus_member_state",
-            "1 for the state each member is in, by this node's evidence.",
+            "1 for the state of each member as this node observes it: up, silent or down.",
             labels=["member", "state"],
         )
         living = set(node.topology.state.living())
@@ -85,7 +85,7 @@ class NodeCollector(Collector):
         yield members
         thought = GaugeMetricFamily(
             "kvbus_gossip_status",
-            "1 for what each member is by the word of all: up, suspect or down.",
+            "1 for the status of each member according to gossip: up, suspect or down.",
             labels=["member", "status"],
         )
         for index, verdict in node.gossip.verdicts(node.topology).items():
@@ -95,7 +95,7 @@ class NodeCollector(Collector):
                 thought.add_metric([node.topology.members[index].name, each], float(each == verdict.status))
         yield thought
         yield CounterMetricFamily(
-            "kvbus_gossip_rounds", "Rounds of gossip that this node has made.", value=node.gossip.rounds_total
+            "kvbus_gossip_rounds", "Gossip rounds that this node has run.", value=node.gossip.rounds_total
         )
         yield from self._simple()
 
@@ -104,15 +104,17 @@ class NodeCollector(Collector):
         engine = node.engine.stats()
         yield CounterMetricFamily(
             "kvbus_shed",
-            "Operations refused as overload; a request that was not opened is one.",
+            "Operations rejected because of overload. A request that was not decoded counts as one.",
             value=metrics.shed_total,
         )
         yield CounterMetricFamily(
-            "kvbus_bad_requests", "Requests refused before any node code ran.", value=metrics.bad_requests_total
+            "kvbus_bad_requests",
+            "Requests rejected as invalid before they were processed.",
+            value=metrics.bad_requests_total,
         )
         yield CounterMetricFamily(
             "kvbus_damaged_reads",
-            "Reads and scans of this node's copy that met damage; other replicas answered, if there were any.",
+            "Local reads and scans that encountered corrupt data. Other replicas served them, if any exist.",
             value=metrics.damaged_reads_total,
         )
         yield from _healing(node)
@@ -121,40 +123,46 @@ class NodeCollector(Collector):
             yield _led_groups(node.topology, node.identity.me, mode.leaders())
         yield CounterMetricFamily(
             "kvbus_peer_protocol_errors",
-            "Peer frames that break the protocol.",
+            "Peer frames that violated the protocol.",
             value=metrics.peer_protocol_errors_total,
         )
         refused = CounterMetricFamily(
-            "kvbus_refused_connections", "Connections refused because of their keys.", labels=["port", "reason"]
+            "kvbus_refused_connections", "Connections that failed authentication.", labels=["port", "reason"]
         )
         for labels, count in self._refused().items():
             refused.add_metric(labels, count)
         yield refused
         yield CounterMetricFamily("kvbus_links_lost", "Links to peers that went down.", value=node.links.lost_total)
-        yield GaugeMetricFamily("kvbus_topology_epoch", "The topology's epoch.", value=node.topology.epoch)
+        yield GaugeMetricFamily("kvbus_topology_epoch", "Epoch of this node's topology.", value=node.topology.epoch)
         yield GaugeMetricFamily(
             "kvbus_moving_replicas",
-            "Replicas of partitions, of all nodes, that are still on their way to another one.",
+            "Partition replicas in the whole cluster that rebalancing has yet to move.",
             value=len(moving(node.topology.state)),
         )
         yield GaugeMetricFamily("kvbus_pending_operations", "Operations in flight.", value=node.pending())
-        yield GaugeMetricFamily("kvbus_memtable_bytes", "Keys and records in memory.", value=engine["memtable_bytes"])
         yield GaugeMetricFamily(
-            "kvbus_keys", "Keys at most: tombstones and overwritten versions count.", value=engine["keys"]
+            "kvbus_memtable_bytes", "Bytes of keys and records in memtables.", value=engine["memtable_bytes"]
+        )
+        yield GaugeMetricFamily(
+            "kvbus_keys",
+            "Upper bound on stored keys, including tombstones and overwritten versions.",
+            value=engine["keys"],
         )
         yield GaugeMetricFamily("kvbus_log_bytes", "Bytes of the commit log.", value=engine["log_bytes"])
         yield from _storage(engine)
         yield from _resources(metrics.resources())
         info = GaugeMetricFamily(
             "kvbus_build_info",
-            "1, with the software's version and the names of node and cluster.",
+            "Always 1. The labels hold the software version, the node name and the cluster name.",
             labels=["version", "node", "cluster"],
         )
         info.add_metric([node.identity.version, node.identity.name, node.identity.cluster], 1)
         yield info
         for name, value in self._world().items():
             family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            yield family(f"kvbus_{name.removesuffix('_total')}", "Of the runtime.", value=value)
+            yield family(
+                f"kvbus_{name.removesuffix('_total')}", _RUNTIME_HELP.get(name, "Runtime statistic."), value=value
+            )
 
 
 def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
@@ -162,15 +170,17 @@ def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
     groups = status["groups"]
     yield GaugeMetricFamily("kvbus_raft_groups", "Raft groups that this node is a member of.", value=groups)
     has_leader = groups - status["groups_without_leader"]
-    yield GaugeMetricFamily("kvbus_raft_has_leader", "Those of which it knows the leader.", value=has_leader)
-    yield GaugeMetricFamily("kvbus_raft_leaders", "Those that it leads.", value=status["leaders"])
+    yield GaugeMetricFamily(
+        "kvbus_raft_has_leader", "Raft groups on this node whose leader is known.", value=has_leader
+    )
+    yield GaugeMetricFamily("kvbus_raft_leaders", "Raft groups that this node leads.", value=status["leaders"])
     yield CounterMetricFamily(
         "kvbus_raft_leader_changes",
-        "Times that it began to follow another leader.",
+        "Raft leader changes that this node has seen.",
         value=status["leader_changes_total"],
     )
     yield GaugeMetricFamily(
-        "kvbus_raft_proposals_pending", "Entries that wait for a majority.", value=status["pending_proposals"]
+        "kvbus_raft_proposals_pending", "Raft log entries waiting for a majority.", value=status["pending_proposals"]
     )
 
 
@@ -190,11 +200,15 @@ def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
     if "loop_busy_ms_total" in used:
         yield CounterMetricFamily(
             "kvbus_loop_busy_seconds",
-            "Time on a processor of the event loop's thread; near 1 a second the node can do no more.",
+            "CPU time of the event loop's thread. At a rate near 1, the node is saturated.",
             value=used["loop_busy_ms_total"] / 1e3,
         )
     if "disk_free_mib" in used:
-        yield GaugeMetricFamily("kvbus_disk_free_bytes", "Room where the data lie.", value=used["disk_free_mib"] << 20)
+        yield GaugeMetricFamily(
+            "kvbus_disk_free_bytes",
+            "Free space on the data directory's file system.",
+            value=used["disk_free_mib"] << 20,
+        )
 
 
 def _healing(node: Node) -> Iterable[Metric]:
@@ -202,64 +216,77 @@ def _healing(node: Node) -> Iterable[Metric]:
     metrics, status = node.metrics, [mode.status() for mode in node.modes.values()]
     yield CounterMetricFamily(
         "kvbus_repaired_records",
-        "Records read from all other replicas because this node's copy was damaged, and stored here again.",
+        "Corrupt local records that were restored from the other replicas.",
         value=metrics.repaired_records_total,
     )
     yield GaugeMetricFamily(
         "kvbus_filling",
-        "1 while the data directory lacks what the one before it had, and reads go to other replicas.",
+        "1 while this node is being rebuilt after losing data, and reads go to other replicas.",
         value=max(each.get("filling", 0) for each in status),
     )
     yield CounterMetricFamily(
         "kvbus_read_repairs",
-        "Answers of replicas that lacked something that others had, and were sent it.",
+        "Stale replica responses that triggered a read repair.",
         value=metrics.read_repairs_total,
     )
     yield GaugeMetricFamily(
         "kvbus_hints_pending",
-        "Keys that were written without one of their owners, which gets them when it is back.",
+        "Keys whose writes an owner has missed, pending hinted handoff.",
         value=max(each.get("pending_hints", 0) for each in status),
     )
     yield GaugeMetricFamily(
         "kvbus_fallback_partitions",
-        "Partitions of others of which this node holds copies until their owners have them.",
+        "Partitions for which this node holds data as a fallback node, pending handoff to their owners.",
         value=max(each.get("fallback_partitions", 0) for each in status),
     )
     yield CounterMetricFamily(
-        "kvbus_hint_replays", "Records of both that were sent to their owners.", value=metrics.hint_replays_total
+        "kvbus_hint_replays",
+        "Records that hinted handoff sent to their owners, from hints or fallback partitions.",
+        value=metrics.hint_replays_total,
     )
     yield CounterMetricFamily(
         "kvbus_merkle_exchanges",
-        "Comparisons of all copies that this node shares with another one, which it began and finished.",
+        "Anti-entropy exchanges with another node that this node started and completed.",
         value=metrics.merkle_exchanges_total,
     )
     yield CounterMetricFamily(
         "kvbus_merkle_keys_repaired",
-        "Records that this node sent to others whose copies lacked them.",
+        "Records that anti-entropy sent from this node to replicas that lacked them.",
         value=metrics.merkle_keys_repaired_total,
     )
     yield CounterMetricFamily(
         "kvbus_collected_keys",
-        "Deleted and expired keys that this node has forgotten, as all others did.",
+        "Deleted and expired keys that tombstone garbage collection has removed from this node.",
         value=metrics.collected_keys_total,
     )
 
 
+_RUNTIME_HELP = {
+    "dropped_replies_total": "Replies dropped because the client had disconnected or was not reading.",
+    "dropped_peer_messages_total": "Peer messages dropped because they were invalid, too large or undeliverable.",
+    "peer_refusals_total": "Peer handshakes that this node refused.",
+    "unauthorized_total": "Requests rejected because the client lacked permission.",
+    "fault_rules": "Fault injection rules in force.",
+    "fault_lost_frames_total": "Peer frames dropped by fault injection.",
+    "loop_lag_seconds": "Delay of the event loop's most recent periodic timer.",
+    "job_errors_total": "Runs of periodic jobs that raised an error.",
+    "jobs_missed_total": "Scheduled runs of periodic jobs that were skipped.",
+}
 _STORAGE_GAUGES = {
-    "read_only": "1 while writes are refused: the disk is full, files have run out, or flushes are far behind.",
-    "frozen_memtables": "Memtables that wait for their flush.",
-    "level0_depth": "Runs over each other in level 0: each is one more place to look for a key.",
-    "damaged_tables": "Tables that cannot be read, and those that compaction leaves alone because of them.",
+    "read_only": "1 while writes are rejected due to a full disk, a lack of file descriptors or a flush backlog.",
+    "frozen_memtables": "Memtables waiting to be flushed.",
+    "level0_depth": "Overlapping sorted runs in level 0. A read may have to search each of them.",
+    "damaged_tables": "Corrupt tables, and tables that compaction skips because of them.",
     "cache_bytes": "Bytes of cached blocks.",
 }
 _STORAGE_COUNTERS = {
     "cache_hits": "Blocks found in the block cache.",
     "cache_misses": "Blocks read from the disk.",
-    "bloom_probes": "Bloom filters asked.",
-    "bloom_false_positives": "Filters that said maybe of a key that was not there.",
+    "bloom_probes": "Bloom filter lookups.",
+    "bloom_false_positives": "Bloom filter lookups that matched a key that the table does not contain.",
     "flushed_bytes": "Bytes of tables that flushes wrote.",
     "compacted_bytes": "Bytes of tables that compactions wrote.",
-    "maintenance_failures": "Flushes and compactions that failed and were tried again.",
+    "maintenance_failures": "Flushes and compactions that failed and were retried.",
 }
 
 
@@ -280,7 +307,7 @@ def _storage(engine: Mapping[str, int]) -> Iterable[Metric]:
         yield levels
     for job, total in (("flush", "flushes"), ("compaction", "compactions")):
         if total in engine:
-            seconds = SummaryMetricFamily(f"kvbus_{job}_seconds", f"Time from a {job}'s begin to its result.")
+            seconds = SummaryMetricFamily(f"kvbus_{job}_seconds", f"Duration of a {job}.")
             seconds.add_metric([], count_value=engine[total], sum_value=engine[f"{job}_us"] / 1e6)
             yield seconds
 

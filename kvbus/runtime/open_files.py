@@ -33,6 +33,6 @@ def raise_open_files_limit() -> None:
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= allowed < LEAST_OPEN_FILES:
         raise ConfigError(
-            f"a node may have only {allowed} files open, too few for its sockets and tables: allow at least "
-            f"{LEAST_OPEN_FILES}, better 4096 (ulimit -n, LimitNOFILE)"
+            f"a node may have only {allowed} files open, too few for its sockets and tables; allow at least "
+            f"{LEAST_OPEN_FILES}, preferably 4096 (ulimit -n, LimitNOFILE)"
         )

@@ -92,7 +92,7 @@ class ProcessWorker:
         except (BrokenProcessPool, OSError) as error:
             # A pool whose process failed to start would keep this job and run it along with the next one.
             self._pool = None
-            self._loop.call_soon(self._finish, done, WorkerDied(f"no worker process for this job: {error}"))
+            self._loop.call_soon(self._finish, done, WorkerDied(f"the worker process is unavailable: {error}"))
             return
         future.add_done_callback(partial(self._ended, pool, done))
 
@@ -120,7 +120,7 @@ class ProcessWorker:
             self._loop.call_soon_threadsafe(self._forget, pool)
         elif error is not None:
             # A BaseException such as SystemExit is reported as if the process had died.
-            outcome = error if isinstance(error, Exception) else WorkerDied(f"a job was ended by {error!r}")
+            outcome = error if isinstance(error, Exception) else WorkerDied(f"a job was aborted by {error!r}")
         else:
             outcome = future.result()
         self._loop.call_soon_threadsafe(self._finish, done, outcome)

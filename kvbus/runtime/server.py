@@ -69,11 +69,11 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
     for warning in config_warnings(config):
         logger.warning("configuration", reason=warning)
     if Path(config.data_dir).exists() and not Path(config.data_dir).is_dir():
-        raise ConfigError(f"[node] data_dir {config.data_dir!r} is no directory; name another one")
+        raise ConfigError(f"[node] data_dir {config.data_dir!r} is not a directory; choose another path")
     if not Path(config.data_dir).is_dir():
         raise ConfigError(
             f"[node] data_dir {config.data_dir!r} does not exist; put it back if the node has run before, "
-            f"else create it: mkdir -p {shell_word(config.data_dir)}"
+            f"or create it: mkdir -p {shell_word(config.data_dir)}"
         )
     try:
         server = Server(config)

@@ -77,11 +77,11 @@ def _words(command: str) -> list[str]:
     try:
         words = shlex.split(command)
     except ValueError as error:
-        raise ConfigError(f"{command!r} is no command: {error}") from error
+        raise ConfigError(f"{command!r} is not a valid command line: {error}") from error
     if not words:
-        raise ConfigError("provider command needs add-command and remove-command; give both")
+        raise ConfigError("provider command requires both add-command and remove-command")
     if which(words[0]) is None:
-        raise ConfigError(f"{words[0]} is no program that can be run; give its path, and make it executable")
+        raise ConfigError(f"{words[0]} was not found or is not executable; check its path and permissions")
     return words
 
 
@@ -123,7 +123,7 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
-            raise CommandFailed(f"{command[0]} for {name} did not end within {_MOST_SECONDS:.0f} s") from error
+            raise CommandFailed(f"{command[0]} for {name} did not finish within {_MOST_SECONDS:.0f} s") from error
         except OSError as error:
             raise CommandFailed(
                 f"{command[0]} cannot be run: {error.strerror}; a script has to begin with a line such as #!/bin/sh"
@@ -131,4 +131,4 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
         if done.returncode:
             output.seek(0)
             said = output.read().decode(errors="replace").strip().rpartition("\n")[2]
-            raise CommandFailed(f"{command[0]} for {name} ended with {done.returncode}: {said}")
+            raise CommandFailed(f"{command[0]} for {name} exited with status {done.returncode}: {said}")

@@ -100,7 +100,7 @@ def connect() -> Apps:
     try:
         config.load_config()
     except config.ConfigException as error:
-        raise ConfigError(f"no Kubernetes is configured here: {error}") from error
+        raise ConfigError(f"no Kubernetes configuration was found: {error}") from error
     return cast("Apps", client.AppsV1Api())
 
 

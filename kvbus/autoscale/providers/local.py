@@ -30,7 +30,7 @@ def claim(place: ClusterFolder) -> int:
             flock(held, LOCK_EX | LOCK_NB)
         except BlockingIOError:
             os.close(held)
-            raise ConfigError(f"another kvbus autoscale runs for {place.folder}; end that one first") from None
+            raise ConfigError(f"another kvbus autoscale is running for {place.folder}; stop it first") from None
     return held
 
 

@@ -196,7 +196,7 @@ class OsFolderAtRest(OsFolder):
     def __init__(self, root: str | os.PathLike[str]) -> None:
         super().__init__(root)
         if not self._root.is_dir():
-            raise ConfigError(f"{self._root} is no directory; name a node's data_dir")
+            raise ConfigError(f"{self._root} is not a directory; specify a node's data_dir")
         self._lock: int | None = None
         try:
             self._lock = os.open(self._root / _LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
@@ -206,8 +206,8 @@ class OsFolderAtRest(OsFolder):
         except BlockingIOError as error:
             self.close()
             raise ConfigError(
-                f"{self._root} is used by a running node, which changes it all the time: "
-                "stop the node first (kvbus cluster stop NAME), or look at a copy that was made while it was stopped"
+                f"{self._root} is used by a running node, which modifies it continuously: "
+                "stop the node first (kvbus cluster stop NAME), or use a copy that was made while it was stopped"
             ) from error
 
     def close(self) -> None:
@@ -303,7 +303,7 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
     try:
         found = os.fstat(descriptor)
         if found.st_nlink != 1:
-            raise FileExistsError(EEXIST, "It has another name, too", str(path))
+            raise FileExistsError(EEXIST, "The file has another hard link", str(path))
         _shorten(descriptor, found.st_size, size_bytes)
         size = min(found.st_size, size_bytes)
         for offset in range(0, size, _BLANK_STEP_BYTES):

@@ -44,10 +44,10 @@ def _overloaded(reason: str) -> Overloaded:
     return Overloaded(reason, details={"retry_after_ms": RETRY_AFTER_MS})
 
 
-_UNREAD = _overloaded(f"{UNREAD_BYTES >> 20} MiB of replies wait for this client; read them, then ask again")
+_UNREAD = _overloaded(f"{UNREAD_BYTES >> 20} MiB of replies are queued for this client; read them, then retry")
 _READ_FIRST = Refusal(_UNREAD)
 _TOO_MANY_WAIT = Refusal(
-    _overloaded("too many requests wait at this node; send it fewer at a time, or ask another one")
+    _overloaded("too many requests are queued on this node; reduce concurrency, or use another node")
 )
 
 

@@ -24,7 +24,7 @@ from kvbus.runtime.transport.sockets import Log, SocketSettings
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 
-_REASON = "the link is cut on purpose; kvbus heal ends that"
+_REASON = "the link is down because of an injected network partition; run kvbus heal to restore it"
 # This matches ZeroMQ's reconnect interval. The peer may be healed slightly later than this node.
 _REHELLO_SECONDS = 0.1
 
@@ -101,7 +101,7 @@ class FaultyPeerPort(PeerPort):
     def _end(self, peer: NodeIndex) -> None:
         self._ended[peer] = None
         self._unheard[peer] = None
-        self._down(peer, "cut on purpose")
+        self._down(peer, "injected network partition")
         for routing_id in [known for known, member in self._senders.items() if member == peer]:
             self._answer(routing_id, encode_refusal(_REASON))
 

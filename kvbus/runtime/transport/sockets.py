@@ -124,7 +124,7 @@ def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
         socket.bind(address)
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:
-            reason = "is taken by another process; stop it or choose another port"
+            reason = "is in use by another process; stop it or choose another port"
         else:
             reason = f"cannot be bound ({error}); give an address of this machine"
         raise ConfigError(f"[listen] {setting} = {address!r} {reason}") from error

@@ -41,8 +41,8 @@ _TOLD_TOO_LARGE_BYTES = 1 << 20
 # Gossip uses slow heartbeats, because no request waits for these connections and each ping wakes up two processes.
 _GOSSIP = SocketSettings(message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000)
 _NO_FAULTS = (
-    "this node does not break its links on purpose; start it with [faults] enabled = true in its configuration "
-    "(kvbus cluster up writes that)"
+    "fault injection is disabled on this node; start it with [faults] enabled = true in its configuration "
+    "(kvbus cluster up sets this)"
 )
 
 
