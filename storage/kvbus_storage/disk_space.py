@@ -10,14 +10,14 @@ from kvbus.ports.disk import Disk
 _FULL = (ENOSPC, EDQUOT, EFBIG)
 _NO_FILES = (EMFILE, ENFILE)
 
-_FULL_MESSAGE = "the disk is full: free space, and writes go on by themselves; reads go on meanwhile"
+_FULL_MESSAGE = "the disk is full: free some space and writes will resume automatically; reads are still served"
 _NO_FILES_MESSAGE = (
-    "too many files are open: raise the limit (ulimit -n, LimitNOFILE), or close some, and writes go on by themselves; "
-    "reads go on meanwhile"
+    "too many files are open: raise the limit (ulimit -n, LimitNOFILE), or close some, and writes will resume "
+    "automatically; reads are still served"
 )
 _TOO_LARGE_MESSAGE = (
-    "a file is as large as the node may make one: raise the limit (ulimit -f, LimitFSIZE) and start the node again; "
-    "reads go on meanwhile"
+    "a file has reached the file size limit: raise the limit (ulimit -f, LimitFSIZE) and restart the node; "
+    "reads are still served"
 )
 _PROBE_NAME = "space.tmp"
 _PROBE_BYTES = 1 << 20

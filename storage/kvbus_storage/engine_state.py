@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 
 _PROBE_SECONDS = 1.0
 _STALLED = (
-    "too much waits to be flushed: the process beside the node is held up or ends again and again, see the node's log; "
-    "writes go on by themselves when it has caught up"
+    "too much data is waiting to be flushed: the storage worker is blocked or keeps exiting, see the node's log; "
+    "writes will resume automatically when it has caught up"
 )
 
 

@@ -183,7 +183,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
         """Pass a ``ConfigError`` to ``done``, because only the LSM engine can ingest tables."""
-        done(ConfigError('the memory engine takes no tables: they need [storage] engine = "lsm"'))
+        done(ConfigError('the memory engine cannot ingest tables: they need [storage] engine = "lsm"'))
 
     def when_full(self, act: Callable[[], object]) -> None:
         """Ignore the callback, because this engine's memtable is never full."""

@@ -227,7 +227,7 @@ class SegmentRaftLog:
         kept = first - known.offset - 1
         if first <= known.applied or not 0 <= kept <= len(known.entries):
             lowest = max(known.offset, known.applied) + 1
-            raise IndexError(f"group {group} takes entries from {lowest} to {known.last + 1} on, not from {first}")
+            raise IndexError(f"group {group} can append at indexes {lowest} to {known.last + 1}, not at {first}")
         changed = self._writable(group)
         cut_terms, cut_entries = changed.terms[kept:], changed.entries[kept:]
 
@@ -267,7 +267,7 @@ class SegmentRaftLog:
         """Store the writes of the committed entries up to ``index``."""
         known = self._known(group)
         if index <= known.applied:
-            raise IndexError(f"group {group} has applied up to {known.applied}; {index} does not go on from there")
+            raise IndexError(f"group {group} has applied up to {known.applied}; index {index} must be higher")
         changed = self._writable(group)
         take_back, before = self._store(keys, records), changed.applied
 

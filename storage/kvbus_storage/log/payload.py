@@ -95,7 +95,7 @@ def decode_batch_records(payload: bytes, at: int, count: int) -> list[bytes]:
     except ColumnError as error:
         raise FormatError(f"the payload is not two columns: {error}") from error
     if len(records) != count or end != len(payload):
-        raise FormatError(f"{count} keys stand beside {len(records)} records")
+        raise FormatError(f"the payload does not match its counts of {count} keys and {len(records)} records")
     return records
 
 
@@ -119,7 +119,7 @@ def decode_range(payload: bytes) -> tuple[bytes, bytes]:
     """Decode a DROP_RANGE payload, or raise ``FormatError`` if it is malformed."""
     keys = decode_keys(payload)
     if len(keys) != 2:
-        raise FormatError(f"a range has two bounds, here are {len(keys)}")
+        raise FormatError(f"a range needs two bounds, but this one has {len(keys)}")
     return keys[0], keys[1]
 
 
@@ -138,9 +138,9 @@ def decode_entries(payload: bytes) -> RaftEntries:
         terms = Struct(f"<{count}Q").unpack_from(payload, _ENTRIES.size)
         entries, end = unpack_full_column(payload, _ENTRIES.size + 8 * count)
     except (struct_error, ColumnError) as error:
-        raise FormatError(f"the payload is no entries of a group: {error}") from error
+        raise FormatError(f"the payload is not a list of Raft entries: {error}") from error
     if end != len(payload) or len(entries) != count:
-        raise FormatError(f"{count} terms stand beside {len(entries)} entries")
+        raise FormatError(f"the payload does not match its counts of {count} terms and {len(entries)} entries")
     return RaftEntries(group, first, terms, entries)
 
 
@@ -164,6 +164,6 @@ def encode_applied(group: int, index: int, keys: Sequence[bytes], records: Seque
 def decode_applied(payload: bytes) -> Applied:
     """Decode an APPLIED payload, or raise ``FormatError`` if it is malformed."""
     if len(payload) < _PLACE.size:
-        raise FormatError("the payload is not what a group applied")
+        raise FormatError("the payload is too short for an APPLIED record")
     group, index = _PLACE.unpack_from(payload)
     return Applied(group, index, decode_batch(payload, _PLACE.size))

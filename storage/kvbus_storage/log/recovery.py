@@ -88,7 +88,7 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
     # The base segment had a complete header before it became the base, so it cannot be half-created.
     is_base = len(segments) == 1 and base > 1
     if headers and headers[-1] is None and not is_base and _was_being_created(disk, segments[-1]):
-        logger.info("%s has not begun: it has no header and no records; removed", segment_name(segments[-1]))
+        logger.info("%s is an unused segment with no header and no records; removed", segment_name(segments[-1]))
         disk.remove(segment_name(segments.pop()))
         headers.pop()
     if not segments and base > 1:
@@ -218,7 +218,7 @@ def _check_tail(tail: bytes, segment: int, end: int) -> None:
             segment, end, f"the record fails its check, and the one at byte {proof.offset} says it was durable"
         )
     logger.warning(
-        "%s: dropped a torn tail of %d bytes at byte %d; as far as the log can tell it was never durable",
+        "%s: dropped a torn tail of %d bytes at byte %d; the log has no evidence that it was ever durable",
         segment_name(segment),
         len(tail),
         end,

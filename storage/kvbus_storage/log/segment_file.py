@@ -59,12 +59,12 @@ def _next_file(disk: Disk, name: str, has_spare: bool, fill_step_bytes: int) -> 
         # The spare exists, but the worker has not reported it yet.
         return _reuse(disk, name, fill_step_bytes), False
     except CorruptionError as error:
-        logger.warning("another file takes the place of a blank one: %s", error)
+        logger.warning("replacing an unreadable spare segment file with a new one: %s", error)
         disk.remove(name)
         return disk.create(name, fill_step_bytes=fill_step_bytes), False
 
 
 def _reuse(disk: Disk, name: str, fill_step_bytes: int) -> AppendFile:
     if disk.read(name, 0, HEADER_BYTES).strip(b"\0"):
-        raise FileExistsError(EEXIST, "It is no blank file", name)
+        raise FileExistsError(EEXIST, "The spare segment file is not blank", name)
     return disk.reuse(name, fill_step_bytes=fill_step_bytes)

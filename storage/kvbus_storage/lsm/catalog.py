@@ -65,7 +65,7 @@ class Catalog:
         except OSError as error:
             if not is_lack_of_space(error):
                 raise
-            logger.warning("the disk is too full for a new manifest; the old one still counts")
+            logger.warning("the disk is too full for a new manifest; the old one remains current")
         self.remove_leftovers()
 
     def ensure_manifest(self) -> None:

@@ -102,7 +102,7 @@ def _chunks(disk: Disk, names: Sequence[str]) -> Iterator[Chunk]:
         try:
             for keys, records in table_chunks(file, read_index(file, read_footer(file, name), name), name):
                 if (last and keys[0] <= last) or any(low >= high for low, high in pairwise(keys)):
-                    raise CorruptionError("its keys do not follow those before them", name, 0)
+                    raise CorruptionError("the keys are not in ascending order", name, 0)
                 last = keys[-1]
                 yield keys, records
         finally:

@@ -71,7 +71,7 @@ class Installer:
             self.failed("install", error)
             return error
         except ReadOnly as error:
-            logger.warning("what was written is not installed, and will be tried again: %s", error)
+            logger.warning("the new tables could not be installed; the job will be retried: %s", error)
             self._pace.found_no_space()
             self.remove_leftovers()
             return error

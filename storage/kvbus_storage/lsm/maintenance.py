@@ -206,7 +206,7 @@ class Maintenance:
             except (OSError, ReadOnly) as error:
                 if isinstance(error, OSError) and not is_lack_of_space(error):
                     raise
-                logger.warning("there is no free space to flush what the log holds; it stays in memory: %s", error)
+                logger.warning("there is no free space to flush the recovered data; it stays in memory: %s", error)
                 self._installer.remove_leftovers()
                 return
 
@@ -271,7 +271,7 @@ class Maintenance:
         if not self._log.running:
             return
         if isinstance(outcome, (CorruptionError, FileNotFoundError)):
-            logger.error("flushing from memory, because the log does not read as it was written: %s", outcome)
+            logger.error("flushing from memory, because the log is corrupt or missing: %s", outcome)
             self._installer.failures += 1
             self._installer.remove_leftovers()
             if self._installer.is_ready():
@@ -293,7 +293,7 @@ class Maintenance:
         if isinstance(outcome, CorruptionError):
             damaged = table_number(outcome.path)
             self._damaged |= dict.fromkeys([damaged] if damaged in known else known)
-            logger.error("compaction leaves the table as it is: %s", outcome)
+            logger.error("compaction will skip a corrupt table: %s", outcome)
         if isinstance(outcome, Exception):
             self._installer.failed("compaction", outcome)
             if isinstance(outcome, OSError) and is_lack_of_space(outcome):

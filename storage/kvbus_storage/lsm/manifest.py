@@ -37,7 +37,7 @@ MISSING = "manifest-*"
 
 logger = logging.getLogger(__name__)
 
-_FIX = f"Without the manifest nobody knows which tables count. {FIX}"
+_FIX = f"Without the manifest, the set of live tables is unknown. {FIX}"
 
 
 class Manifest:
@@ -91,7 +91,7 @@ def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
             continue
         if damage:
             cut_short = ", ".join(damage)
-            logger.warning("%s counts; the process ended while it wrote %s", manifest_name(number), cut_short)
+            logger.warning("using %s; the process exited while writing %s", manifest_name(number), cut_short)
         return number, edits
     if damage:
         raise next(iter(damage.values()))
@@ -207,5 +207,5 @@ def _check_tail(data: bytes, number: int, offset: int) -> None:
     name = manifest_name(number)
     for after in range(offset + 1, len(data) - RECORD_HEAD_BYTES):
         if read_record(data, number, after) is not None:
-            raise CorruptionError(f"the record fails its check, and a whole one follows. {_FIX}", name, offset)
+            raise CorruptionError(f"the record fails its check, and a valid one follows. {_FIX}", name, offset)
     logger.warning("%s: dropped a torn edit of %d bytes at byte %d", name, len(data) - offset, offset)

@@ -189,7 +189,7 @@ def open_database(folder: Path, options: EngineOptions) -> Database:
     except CorruptionError:
         if not ends_torn(folder):
             raise
-    logger.warning("the log ends with a torn record, as a power cut leaves one; it is dropped")
+    logger.warning("dropped a torn record at the end of the log, probably caused by a power failure")
     return Database(folder, options, cuts_log=True)
 
 

@@ -117,7 +117,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:
         """Pass a ``ConfigError`` to ``done``, because only the LSM engine can ingest tables."""
-        done(ConfigError('the rocks engine takes no tables: they need [storage] engine = "lsm"'))
+        done(ConfigError('the rocks engine cannot ingest tables: they need [storage] engine = "lsm"'))
 
     def when_full(self, act: Callable[[], object]) -> None:
         """Ignore the callback, because RocksDB schedules its own flushes."""

@@ -50,4 +50,4 @@ def translating_writes(folder: str) -> Generator[None]:
         with translating(folder):
             yield
     except CorruptionError as error:
-        raise OSError(EIO, f"RocksDB takes no more writes because of damage: {error}") from error
+        raise OSError(EIO, f"RocksDB has stopped accepting writes because of corruption: {error}") from error

@@ -38,7 +38,7 @@ def open_rocks(
     """
     if not isinstance(disk, FolderDisk):
         raise ConfigError(
-            'the engine "rocks" needs a folder of the operating system; set [storage] engine = "lsm" or "memory"'
+            'the engine "rocks" needs a real file system directory; set [storage] engine = "lsm" or "memory"'
         )
     refuse_log(disk)
     try:

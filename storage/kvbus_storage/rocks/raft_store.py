@@ -97,4 +97,4 @@ class RaftStore:
                 group.terms.append(_NUMBER.unpack_from(note)[0])
                 group.entries.append(note[_NUMBER.size :])
         except (struct_error, KeyError) as error:
-            raise FormatError("a note is not one of a Raft group") from error
+            raise FormatError("the metadata of a Raft group is malformed") from error

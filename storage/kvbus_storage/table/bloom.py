@@ -54,7 +54,7 @@ class Filter:
         """
         probes = int.from_bytes(data[:PROBES_BYTES], "little")
         if len(data) <= PROBES_BYTES or not 0 < probes <= _MOST_PROBES:
-            raise ValueError(f"is no filter: {len(data)} bytes, {probes} probes")
+            raise ValueError(f"is not a valid filter: {len(data)} bytes, {probes} probes")
         return cls(Bloom.load_bytes(data, int))
 
     def encode(self) -> bytes:

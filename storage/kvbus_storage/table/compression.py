@@ -58,4 +58,4 @@ def decompress(stored: bytes, stored_as: int) -> bytes:
             return _decompress_zstd(stored)
     except (_Lz4Error, zstandard.ZstdError) as error:
         raise ValueError(f"the block cannot be decompressed: {error}") from error
-    raise ValueError(f"the block is stored in a way that has no name: {stored_as}")
+    raise ValueError(f"the block has an unknown compression type: {stored_as}")

@@ -252,7 +252,12 @@ def open_table_or_damage(disk: Disk, meta: TableMeta, cache: BlockCache) -> Tabl
     try:
         return _read_table(file, meta, cache)
     except CorruptionError as error:
-        logger.error("its keys count as damaged from %r to %r: %s", meta.first_key, meta.last_key, error)
+        logger.error(
+            "a table cannot be opened, so the keys from %r to %r are unreadable: %s",
+            meta.first_key,
+            meta.last_key,
+            error,
+        )
         return DamagedTable(file, meta, cache, error)
 
 
@@ -270,7 +275,7 @@ def _read_table(file: ReadFile, meta: TableMeta, cache: BlockCache) -> Table:
     name = table_name(meta.number)
     footer = read_footer(file, name)
     if (file.size, footer.number, footer.entries) != (meta.size_bytes, meta.number, meta.entries):
-        raise CorruptionError("the table is another one than the manifest names", name, 0)
+        raise CorruptionError("the table does not match its manifest entry", name, 0)
     index, blocks = _read_part(file, footer.index_offset, footer.index_end, name, "index", _counted)
     return Table(file, meta, _read_filter(file, footer, name), index, blocks, cache)
 

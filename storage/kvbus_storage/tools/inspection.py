@@ -31,7 +31,7 @@ def inspect(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
             return _inspect_base(file)
     except VersionError as error:
         raise ConfigError(f"{name} {error}: a newer kvbus wrote it; inspect it with that version") from error
-    raise ConfigError(f"{name} is no log segment, table, manifest or log base; name one of a node's data directory")
+    raise ConfigError(f"{name} is not a log segment, table, manifest or log base; name one in a data directory")
 
 
 def _kind(file: ReadFile, name: str) -> bytes | None:

@@ -34,7 +34,7 @@ class LogVerification:
     def reports(self) -> Iterator[FileReport]:
         """Yield a report for each segment in order, including missing segments."""
         for number in self._below:
-            yield leftover(self._folder, segment_name(number), _KIND, f"the log counts from segment {self._base} on")
+            yield leftover(self._folder, segment_name(number), _KIND, f"the log starts at segment {self._base}")
         if not self._there:
             if self._base > 1:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
@@ -106,7 +106,7 @@ class LogVerification:
 
 def _gap(first: int, last: int) -> FileReport:
     names = segment_name(first) if first == last else f"{segment_name(first)} to {segment_name(last)}"
-    return missing(names, _KIND, "the log goes on after it")
+    return missing(names, _KIND, "the log continues after it")
 
 
 def _told(scan: SegmentScan) -> str:

@@ -49,10 +49,10 @@ def inspect_manifest(file: ReadFile, name: str, *, limit: int) -> Inspection:
 
 def _ending(scan: ManifestScan, size_bytes: int) -> str:
     if scan.end == size_bytes:
-        return f"at byte {scan.end}, with the file"
+        return f"at byte {scan.end}, at the end of the file"
     if scan.notes:
-        return f"at byte {scan.end}, in a torn edit of {size_bytes - scan.end} bytes, which a start drops"
-    return f"at byte {scan.end}, in damage"
+        return f"at byte {scan.end}, in a torn edit of {size_bytes - scan.end} bytes, which recovery drops"
+    return f"at byte {scan.end}, at a damaged record"
 
 
 def _changes(of: str, edits: list[PlacedEdit], limit: int) -> Listing:
@@ -69,21 +69,21 @@ def _words(edit: Edit) -> Iterator[str]:
         entries = counted(meta.entries, "entry", "entries")
         yield f"{_place(added)}: {entries} in {meta.size_bytes:,} bytes, {_span(added)}"
     for number in edit.removed:
-        yield f"table {number} goes"
+        yield f"table {number} is removed"
     for number, start, end in edit.hidden:
         yield f"table {number} hides {range_text(start, end)}"
     if edit.guards is not None:
         cuts = ", ".join(engine_key_text(guard, _KEY_CHARACTERS) for guard in edit.guards)
-        yield f"tables are cut before {cuts}" if cuts else "tables are cut nowhere"
+        yield f"tables are split before {cuts}" if cuts else "there are no guards"
     if edit.base is not None:
-        yield f"the log counts from segment {edit.base}; up to LSN {edit.flushed_lsn} all is in tables"
+        yield f"the log starts at segment {edit.base}; flushed up to LSN {edit.flushed_lsn}"
     for group, index in edit.applied.items():
         yield f"group {group} is applied up to {index}"
 
 
 def _place(added: AddedTable) -> str:
     run = f", run {added.run}" if added.level == 0 else ""
-    return f"table {added.meta.number} stands in level {added.level}{run}"
+    return f"table {added.meta.number} is in level {added.level}{run}"
 
 
 def _span(added: AddedTable) -> str:

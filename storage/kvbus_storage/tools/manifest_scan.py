@@ -85,12 +85,12 @@ class ManifestScan:
                 offset += 1
                 continue
             if offset != end and (self.edits or self.strays):
-                self.damage.append(Damage(end, f"the record fails its check, and a whole one follows at byte {offset}"))
+                self.damage.append(Damage(end, f"the record fails its check, and a valid one follows at byte {offset}"))
             self.strays.append(placed)
             offset = end = offset + placed.size_bytes
         if not self.strays and self.edits:
             tail_bytes = len(self._data) - self.end
-            self.notes.append(f"a torn edit of {tail_bytes} bytes at byte {self.end}: a start drops it")
+            self.notes.append(f"a torn edit of {tail_bytes} bytes at byte {self.end}: recovery drops it")
 
     def _edit_at(self, offset: int) -> PlacedEdit | None:
         payload = read_record(self._data, self.number, offset)

@@ -72,7 +72,7 @@ def contents_of(record: LogRecord) -> Contents:
         if record.payload:
             raise FormatError(f"a SEAL is empty, this one has {len(record.payload)} bytes")
         return Contents((), (), "")
-    raise FormatError(f"a record of kind {record.kind}: a newer kvbus wrote it; look at it with that version")
+    raise FormatError(f"a record of kind {record.kind}: a newer kvbus wrote it; inspect it with that version")
 
 
 def range_text(start: bytes, end: bytes) -> str:

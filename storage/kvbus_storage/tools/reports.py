@@ -38,9 +38,9 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
     except CorruptionError as error:
         found = Findings("", [Damage(error.offset, error.message)])
     except MemoryError:
-        found = Findings("", [Damage(None, "the file is larger than memory, as none of its kind ever is")])
+        found = Findings("", [Damage(None, "the file is too large to be valid: it does not fit in memory")])
     except PermissionError as error:
-        raise ConfigError(f"{name} may not be read; do this as the node's user") from error
+        raise ConfigError(f"{name} may not be read; run this command as the node's user") from error
     except OSError as error:
         found = Findings("", [Damage(None, f"the file cannot be read: {error.strerror or error}")])
     return FileReport(

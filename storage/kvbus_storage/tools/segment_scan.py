@@ -117,7 +117,7 @@ class SegmentScan:
             if self.end != self._known_end:
                 self._damage_at_end("the record fails its check in a finished segment")
         elif self.end >= self._file.size:
-            self.ending = f"at byte {self.end}, {seal}, with the file"
+            self.ending = f"at byte {self.end}, {seal}, at the end of the file"
         elif is_zero(self._file, self.end):
             self.ending = f"at byte {self.end}, {seal}; {self._file.size - self.end} bytes of zeros follow"
         else:
@@ -131,12 +131,12 @@ class SegmentScan:
         tail_bytes = self._file.size - self.end
         self.ending = f"at byte {self.end}, {seal}, in a torn tail of {tail_bytes} bytes"
         self.notes.append(
-            f"a torn tail of {tail_bytes} bytes at byte {self.end}: as far as the log can tell it was never durable, "
-            "and a start drops it"
+            f"a torn tail of {tail_bytes} bytes at byte {self.end}: the log has no evidence that it was ever durable, "
+            "and recovery drops it"
         )
 
     def _damage_at_end(self, what: str) -> None:
-        self.ending = f"at byte {self.end}, in damage"
+        self.ending = f"at byte {self.end}, at a damaged record"
         self.damage.append(Damage(self.end, what))
         end: int | None = None
         for record in self.strays():

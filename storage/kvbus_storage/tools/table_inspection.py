@@ -62,7 +62,7 @@ def _fields(scan: TableScan) -> dict[str, Cell]:
         }
         if scan.bloom is not None:
             a_key = scan.filter_bits / footer.entries if footer.entries else 0.0
-            fields["filter"] = f"{scan.filter_bits:,} bits, {a_key:.1f} a key, {scan.probes} probes"
+            fields["filter"] = f"{scan.filter_bits:,} bits, {a_key:.1f} per key, {scan.probes} probes"
             fields["false positives"] = f"{scan.false_positive_rate:.2%} of absent keys, in theory"
     if index is not None:
         fields["first key"] = engine_key_text(index.first_key)

@@ -106,7 +106,7 @@ class TableScan:
                 denied += self._denied(block.keys)
             low = self.index.separators[number]
         if denied:
-            self.damage.append(Damage(self.footer.filter_offset, f"the filter denies {denied} of the table's keys"))
+            self.damage.append(Damage(self.footer.filter_offset, f"the filter omits {denied} of the table's keys"))
         if is_whole and (entries, removals) != (self.footer.entries, self.footer.removals):
             said = f"{self.footer.entries} entries with {self.footer.removals} removals"
             self._at_footer(f"the footer says {said}, the blocks have {entries} with {removals}")
@@ -118,7 +118,7 @@ class TableScan:
         try:
             footer = decode_footer(self._read(self._footer_at, self._footer_at + FOOTER_BYTES))
         except FormatError as error:
-            self._at_footer(f"the table's footer {error}; without it nobody knows where its blocks lie")
+            self._at_footer(f"the table's footer {error}; the blocks cannot be located without it")
             return None
         if table_number(name) not in (None, footer.number):
             self._at_footer(f"the footer belongs to table {footer.number}")
@@ -184,7 +184,7 @@ class TableScan:
         if wrong is not None:
             self._at_block(block, f"the keys do not ascend at {engine_key_text(wrong, _KEY_CHARACTERS)}")
         if keys[-1] > index.separators[number] or (low is not None and keys[0] <= low):
-            self._at_block(block, "it holds keys that the index does not look for there")
+            self._at_block(block, "it holds keys outside its range in the index")
         if number == 0 and keys[0] != index.first_key:
             self._at_block(block, "its first key is not the one in the index")
         if number == len(index.separators) - 1 and keys[-1] != index.last_key:
@@ -212,7 +212,7 @@ def _decoded(block: bytes) -> tuple[list[bytes], list[bytes]]:
     try:
         keys, records = DataBlock(block).entries()
     except (struct_error, ValueError, IndexError) as error:
-        raise FormatError(f"passes its check and is no block all the same: {error}") from error
+        raise FormatError(f"has a valid checksum but is malformed: {error}") from error
     if not keys:
         raise FormatError("has no entries")
     return keys, records

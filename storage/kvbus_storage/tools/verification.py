@@ -50,7 +50,7 @@ class _Verification:
         yield from LogVerification(self._folder, self._names, self._base).reports()
         for name in self._names:
             if name.endswith(".tmp"):
-                yield leftover(self._folder, name, "temporary", "of an interrupted replace; the next one overwrites it")
+                yield leftover(self._folder, name, "temporary", "from an interrupted write; will be overwritten")
             elif not _is_engines(name):
                 size_bytes = size_of(self._folder, name)
                 yield FileReport(name=name, kind="other", state="other", size_bytes=size_bytes, holds="")
@@ -64,7 +64,7 @@ class _Verification:
         counting: str | None = None
         for name in map(manifest_name, self._manifests):
             if counting is not None:
-                yield leftover(self._folder, name, _MANIFEST, f"{counting} counts")
+                yield leftover(self._folder, name, _MANIFEST, f"{counting} is current")
                 continue
             report = checked(self._folder, name, _MANIFEST, partial(self._check_manifest, name))
             if self._scan is None:
@@ -77,15 +77,15 @@ class _Verification:
             counting, self._whole = name, self._scan.whole
             # Newer corrupt manifests were still being written, since this one is deleted only after they are durable.
             for each in damaged:
-                yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} counts")
+                yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} is current")
             yield report
         if counting is None:
             if self._is_first_start(damaged):
                 name = damaged.pop().name
-                yield leftover(self._folder, name, _MANIFEST, "of a first start that was cut short; no table counts")
+                yield leftover(self._folder, name, _MANIFEST, "from an interrupted first start; no live tables")
             yield from damaged
         if not self._manifests and self._numbers(table_number):
-            yield missing("manifest", _MANIFEST, "there are tables, and nothing says which of them count")
+            yield missing("manifest", _MANIFEST, "there are tables, but no record of which are live")
         self._base = None if self._whole is None else self._whole.base
 
     def _is_first_start(self, damaged: Sequence[FileReport]) -> bool:
@@ -124,7 +124,7 @@ class _Verification:
         elif self._manifests:
             size_bytes = size_of(self._folder, BASE_NAME)
             yield FileReport(
-                name=BASE_NAME, kind=_BASE, state="ok", size_bytes=size_bytes, holds="the manifest counts instead"
+                name=BASE_NAME, kind=_BASE, state="ok", size_bytes=size_bytes, holds="superseded by the manifest"
             )
         else:
             yield checked(self._folder, BASE_NAME, _BASE, self._check_base)
