@@ -10,7 +10,7 @@ from kvbus.ports.disk import Disk
 _FULL = (ENOSPC, EDQUOT, EFBIG)
 _NO_FILES = (EMFILE, ENFILE)
 
-_FULL_MESSAGE = "the disk is full: free some space and writes will resume automatically; reads are still served"
+_FULL_MESSAGE = "the disk is full: free space on it, and writes will resume automatically; reads are still served"
 _NO_FILES_MESSAGE = (
     "too many files are open: raise the limit (ulimit -n, LimitNOFILE), or close some, and writes will resume "
     "automatically; reads are still served"
