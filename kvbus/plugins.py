@@ -75,7 +75,7 @@ def engine_tools(name: str) -> EngineTools:
     Raises:
         ConfigError: The engine has no tools. The message lists the engines that do.
     """
-    return cast("EngineTools", _find("kvbus.storage_tools", _ENGINE_TOOLS, name, "inspection of the files of engine"))
+    return cast("EngineTools", _find("kvbus.storage_tools", _ENGINE_TOOLS, name, "inspection tool for engine"))
 
 
 def _find(group: str, table: dict[str, str], name: str, noun: str) -> object:

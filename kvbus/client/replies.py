@@ -262,6 +262,6 @@ def _with_errors(found: list[Outcome], reply: Fields) -> list[Outcome]:
         pair = cast("list[object]", entry) if type(entry) is list else []
         index = pair[0] if len(pair) == 2 else None
         if type(index) is not int or not 0 <= index < len(found):
-            raise MalformedReply("errors holds something else than [index, error]")
+            raise MalformedReply("errors has an entry that is not [index, error]")
         found[index] = error_of(pair[1])
     return found

@@ -37,7 +37,7 @@ def parse_url(url: str) -> Endpoint:
         raise ConfigError(f"{url!r} does not start with {_SCHEME}; {_EXAMPLE}")
     hosts, _, path = url.removeprefix(_SCHEME).partition("/")
     if "/" in path or "?" in url or "#" in url or "@" in hosts:
-        raise ConfigError(f"{url!r} has more parts than nodes and a keyspace; {_EXAMPLE}")
+        raise ConfigError(f"{url!r} may contain only nodes and a keyspace; {_EXAMPLE}")
     addresses = tuple(f"tcp://{_host_and_port(part.strip(), url)}" for part in hosts.split(","))
     return Endpoint(addresses, unquote(path) or DEFAULT_KEYSPACE)
 
@@ -75,7 +75,7 @@ def _address(text: str) -> str:
     if text.startswith(("ipc://", "inproc://")):
         return text
     if "://" in text and not text.startswith("tcp://"):
-        raise ConfigError(f"{text!r} is no node address; write it as tcp://host:port (URLs: from_url)")
+        raise ConfigError(f"{text!r} is not a node address; write it as tcp://host:port, or pass a URL to from_url")
     return f"tcp://{_host_and_port(text.removeprefix('tcp://'), text)}"
 
 
@@ -92,5 +92,5 @@ def _host_and_port(part: str, whole: str) -> str:
         raise ConfigError(f"{whole!r} has a host that is neither a name nor an address: {host!r}; {_EXAMPLE}")
     number = rest[1:] if rest else str(DEFAULT_PORT)
     if (rest and rest[0] != ":") or not (number.isascii() and number.isdigit()) or not 0 < int(number) < 65_536:
-        raise ConfigError(f"{whole!r} has a port that is not 1 to 65535 (IPv6 hosts stand in brackets); {_EXAMPLE}")
+        raise ConfigError(f"{whole!r} has a port that is not from 1 to 65535 (put IPv6 hosts in brackets); {_EXAMPLE}")
     return f"{host}:{number}"

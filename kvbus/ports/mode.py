@@ -138,7 +138,7 @@ class Mode(Protocol):
         Raises:
             NotImplementedError: The mode does not support keyspace changes at run time.
         """
-        told = f"mode {keyspace.mode} serves only the keyspaces that it was made for"
+        told = f"mode {keyspace.mode} cannot add or change keyspaces at run time"
         raise NotImplementedError(told)
 
     def leaders(self) -> Mapping[int, NodeIndex]:

@@ -68,12 +68,14 @@ def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
     found: dict[bytes, Grant] = {}
     for client, table in read_table(path).items():
         if not isinstance(table, Mapping):
-            raise ConfigError(f"{path}: {client} stands outside of a table; begin with the client's name: [shop]")
+            raise ConfigError(f"{path}: {client} is outside a table; start with a client's name, such as [shop]")
         grant = _grant(path, client, cast("Mapping[str, object]", table))
         for key in _keys(path, cast("Mapping[str, object]", table), "key", f"[{client}] "):
             other = found.setdefault(key, grant)
             if other is not grant:
-                raise ConfigError(f"{path}: [{other.name}] and [{client}] have the same key; make one of them anew")
+                raise ConfigError(
+                    f"{path}: [{other.name}] and [{client}] have the same key; generate a new key for one"
+                )
     if not found:
         # Reject an empty file, because it may be only partly written.
         raise ConfigError(f"{path} names no client; kvbus keygen NAME adds one")
@@ -88,7 +90,7 @@ def client_key(path: Path) -> ClientKey:
     """
     table = _read_secret(path)
     if "server" not in table:
-        raise ConfigError(f"{path} is no client's key file; kvbus keygen NAME makes one")
+        raise ConfigError(f"{path} is not a client's credentials file; kvbus keygen NAME creates one")
     return ClientKey(tuple(_keys(path, table, "server")), _pair(path, _keys(path, table, "secret")[0]))
 
 
@@ -101,11 +103,11 @@ def read_table(path: Path) -> Mapping[str, object]:
     try:
         return tomllib.loads(decoded(path.read_bytes()))
     except FileNotFoundError:
-        raise ConfigError(f"there is no file {path}; copy it there, or make keys with kvbus keygen") from None
+        raise ConfigError(f"there is no file {path}; copy it there, or create it with kvbus keygen") from None
     except PermissionError:
         raise ConfigError(
-            f"{path} cannot be read by the user that this runs as (uid {os.geteuid()}); "
-            "let that user have the file, and into its folder"
+            f"{path} cannot be read by the current user (uid {os.geteuid()}); "
+            "give that user access to the file and its directory"
         ) from None
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
@@ -114,14 +116,14 @@ def read_table(path: Path) -> Mapping[str, object]:
 def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
     for key in table:
         if key not in _OF_A_CLIENT:
-            raise ConfigError(f"{path}: [{name}] {key} is unknown; known here: {', '.join(_OF_A_CLIENT)}")
+            raise ConfigError(f"{path}: [{name}] {key} is unknown; valid fields: {', '.join(_OF_A_CLIENT)}")
     role, keyspaces = table.get("role"), table.get("keyspaces")
     if not isinstance(role, str) or role not in ROLES:
         raise ConfigError(f"{path}: [{name}] role must be one of {', '.join(ROLES)}")
     if keyspaces is None:
         return Grant(name, role)
     if role == "admin":
-        raise ConfigError(f"{path}: [{name}] keyspaces: an admin may use all; leave it out, or change the role")
+        raise ConfigError(f"{path}: [{name}] keyspaces: an admin may use all keyspaces; remove it or change the role")
     if not isinstance(keyspaces, list) or not all(isinstance(each, str) for each in cast("list[object]", keyspaces)):
         raise ConfigError(f'{path}: [{name}] keyspaces must be a list of names, such as ["cart"]')
     return Grant(name, role, tuple(cast("list[str]", keyspaces)))
@@ -131,7 +133,7 @@ def _read_secret(path: Path) -> Mapping[str, object]:
     table = read_table(path)
     found = path.stat()
     if found.st_mode & (_OTHERS if found.st_uid or not os.geteuid() else _OTHERS_OF_ROOT):
-        raise ConfigError(f"{path} can be read by others; keep it to yourself: chmod 600 {shell_word(path)}")
+        raise ConfigError(f"{path} can be read by others; restrict it with: chmod 600 {shell_word(path)}")
     return table
 
 
@@ -140,7 +142,7 @@ def _keys(path: Path, table: Mapping[str, object], name: str, of: str = "") -> S
     listed = cast("list[object]", given) if isinstance(given, list) else [given]
     found = [each.strip().encode() for each in listed if isinstance(each, str)]
     if not found or len(found) < len(listed) or any(len(key) != KEY_LENGTH for key in found):
-        raise ConfigError(f"{path}: {of}{name} must be a key of {KEY_LENGTH} characters, as kvbus keygen makes it")
+        raise ConfigError(f"{path}: {of}{name} must be a key of {KEY_LENGTH} characters, as kvbus keygen generates")
     return found
 
 
@@ -148,4 +150,4 @@ def _pair(path: Path, secret: bytes) -> KeyPair:
     try:
         return KeyPair(zmq.curve_public(secret), secret)
     except (zmq.ZMQError, ValueError) as error:
-        raise ConfigError(f"{path}: secret is no key; copy the file again") from error
+        raise ConfigError(f"{path}: secret is not a valid key; copy the file again") from error

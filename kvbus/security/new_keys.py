@@ -26,8 +26,8 @@ from kvbus.security.key_files import (
 from kvbus.system.text_files import decoded
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_OF_THE_CLUSTER = "# Every node of the cluster has this file, and nobody else.\n"
-_OF_THE_CLIENTS = "# Who may use the cluster, and what for. No secrets; nodes read it again when it changes.\n"
+_OF_THE_CLUSTER = "# The cluster's secret key. Every node needs this file. Do not give it to clients.\n"
+_OF_THE_CLIENTS = "# The clients and their permissions. This file has no secrets. Nodes reload it on change.\n"
 _SECRET_MODE, _PUBLIC_MODE = 0o600, 0o644
 
 
@@ -40,7 +40,7 @@ def make_cluster(folder: Path) -> None:
     """
     for name in (CLUSTER_FILE, CLIENTS_FILE, f"{FIRST_CLIENT}.key"):
         if (folder / name).exists():
-            raise ConfigError(f"{folder / name} is there already; name a client to make a key for, or another --keys")
+            raise ConfigError(f"{folder / name} already exists; name a client to add, or use another --keys")
     is_new = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
@@ -66,13 +66,11 @@ def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> 
     """
     clients = folder / CLIENTS_FILE
     if not _NAME.fullmatch(name) or name == Path(CLUSTER_FILE).stem:
-        raise ConfigError(f"{name!r} is no client's name; use 1 to 64 of A-Z a-z 0-9 _ - (but not cluster)")
+        raise ConfigError(f"{name!r} is not a valid client name; use 1 to 64 of A-Z a-z 0-9 _ - (but not cluster)")
     if name in read_table(clients):
-        raise ConfigError(f"{clients} has a client {name} already; --replace makes a new key for it")
+        raise ConfigError(f"{clients} already has a client {name}; --replace generates a new key for it")
     if (folder / f"{name}.key").exists():
-        raise ConfigError(
-            f"{folder / name}.key is there already, and {clients} has no client {name}; move it away first"
-        )
+        raise ConfigError(f"{folder / name}.key already exists, but {clients} has no client {name}; move it away first")
     own = _new_pair()
     only = f"keyspaces = [{', '.join(map(_quoted, keyspaces))}]\n" if keyspaces else ""
     entry = f'\n[{name}]\nkey = "{own.public.decode()}"\nrole = "{role}"\n{only}'
@@ -163,7 +161,7 @@ def _write_client(path: Path, key: ClientKey, name: str = "") -> None:
     name = name or path.stem
     _write(
         path,
-        f"# Whoever has this file is the client {name}. ZeroMQ's options: curve_serverkey, curve_publickey,\n"
+        f"# The secret credentials of the client {name}. ZeroMQ's options: curve_serverkey, curve_publickey,\n"
         f"# curve_secretkey.\nserver = {_listed(key.servers)}\n"
         f'public = "{key.own.public.decode()}"\nsecret = "{key.own.secret.decode()}"\n',
     )
@@ -224,5 +222,5 @@ def _listed(keys: Sequence[bytes]) -> str:
 
 def _quoted(name: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
-        raise ConfigError(f"{name!r} is no keyspace's name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+        raise ConfigError(f"{name!r} is not a valid keyspace name; use 1 to 64 of A-Z a-z 0-9 _ . -")
     return f'"{name}"'

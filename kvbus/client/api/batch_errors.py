@@ -56,7 +56,7 @@ def given_up(operations: Sequence[Operation], begin: int, end: int) -> bool:
     if not all(isinstance(operation.outcome, Unreachable | RequestTimeout) for operation in operations[begin:end]):
         return False
     for operation in operations[end:]:
-        operation.outcome = Unreachable("no node answered what went before it in the batch, so it was not sent")
+        operation.outcome = Unreachable("not sent, because no node responded to the earlier operations in the batch")
     return True
 
 
@@ -88,7 +88,7 @@ class Replies(list[Outcome]):
             return
         self._unread.error = self._unread.error or self.error
         warn(
-            f"nobody looked at the replies of a batch, and an operation failed: {type(self.error).__name__}:"
+            f"the replies of a batch were never read, and an operation failed: {type(self.error).__name__}:"
             f" {self.error} (raise_on_error=True raises it at once, raise_on_error=False drops it)",
             RuntimeWarning,
             stacklevel=2,

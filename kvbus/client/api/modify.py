@@ -89,7 +89,7 @@ class Modification:
         """
         if not has_turn:
             raise Conflict(
-                "earlier calls of modify on this key through the same client took all the time, and nothing was"
+                "earlier calls of modify on this key through the same client used up the deadline, and nothing was"
                 " written; give it a longer deadline_ms, or change more in one call"
             )
         self._waited = self._try_begun = waited
@@ -125,7 +125,7 @@ class Modification:
         elif isinstance(outcome, GetReply):
             if self._waited * 1000 >= self._writing.deadline_ms:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
-            self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "what merge returns")
+            self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._begin_again(outcome)
         elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_life:
@@ -145,7 +145,7 @@ class Modification:
         if left <= took:
             # Stop now, because a write that times out would have an unknown outcome.
             raise type(refusal)(
-                f"others wrote the key in each of {self._tries} tries, and nothing was written; give it a longer"
+                f"other writes conflicted with all {self._tries} attempts, and nothing was written; give it a longer"
                 f" deadline_ms ({refusal.message})",
                 details=refusal.details,
             )

@@ -245,7 +245,7 @@ class Following:
         if isinstance(outcome, ClientError):
             raise outcome
         if not isinstance(outcome, Mapping):
-            raise Internal("the answer to a watch is no map")
+            raise Internal("the reply to a watch is not a map")
         return outcome
 
     def _look_again(self, key: bytes, seconds: float) -> None:

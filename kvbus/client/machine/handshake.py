@@ -144,10 +144,10 @@ class Recognition:
         if meant.name and told.name != meant.name:
             return f"{told.name or 'something else'} answers there, not {meant.name}"
         if self._node_ids and told.name not in self._node_ids:
-            return f"{told.name or 'something else'} answers there, which is no member of this cluster {cluster!r}"
+            return f"{told.name or 'something else'} answers there, but is not a member of cluster {cluster!r}"
         node_id = meant.node_id or self._node_ids.get(told.name)
         if node_id and told.node_id and told.node_id != node_id and not (is_seed and is_alone and not meant.node_id):
-            return f"a node answers there that is called {told.name} as well, of another cluster {told.cluster!r}"
+            return f"a different node called {told.name} answers there, from another cluster {told.cluster!r}"
         return ""
 
     def _learn_limits(self, reply: Fields) -> None:
@@ -159,5 +159,5 @@ class Recognition:
 
 
 def _other_cluster(told: str, meant: str) -> str:
-    who = f"a node of cluster {told!r}" if told else "something that names no cluster"
+    who = f"a node of cluster {told!r}" if told else "a server that reports no cluster name"
     return f"{who} answers there, not one of {meant!r}"

@@ -122,6 +122,6 @@ def _row(row: object, nodes: int) -> list[int]:
     indices: list[int] = []
     for index in cast("list[object]", row):
         if type(index) is not int or not 0 <= index < nodes:
-            raise MalformedReply("owners names a node that is not there")
+            raise MalformedReply("owners refers to a node that is not listed")
         indices.append(index)
     return indices

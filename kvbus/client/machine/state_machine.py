@@ -177,7 +177,7 @@ class ClientMachine:
             body = frame.encode(self._next_id, now)
             if len(body) > REQUEST_BYTES:
                 for operation in frame.operations:
-                    operation.settle(TooLarge(f"a request may have {REQUEST_BYTES} bytes, this one has {len(body)}"))
+                    operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
                 too_large += frame.operations
                 continue
             self._open[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
@@ -288,7 +288,7 @@ class ClientMachine:
             operations, self._submitted = self._submitted, []
             room = MAX_OPEN - self._open_operations - len(self._waiting) - len(self._delayed) - self._orders.waiting()
             for operation in operations[max(0, room) :]:
-                operation.settle(Overloaded(f"{MAX_OPEN} operations are open; await some before sending more"))
+                operation.settle(Overloaded(f"{MAX_OPEN} operations are in flight; await some before sending more"))
             del operations[max(0, room) :]
             self._waiting += self._orders.begin(operations, now)
         if self._delayed:

@@ -19,13 +19,13 @@ def timeout(operation: Operation, address: str) -> Outcome:
 def no_answer(operation: Operation, address: str) -> Outcome:
     """Return the error for an operation that had no effect and timed out waiting for ``address``."""
     message = f"no answer from {address} within {operation.terms.deadline_ms} ms"
-    fix = "ask again, set a longer deadline_ms, or check that this is a node's client address"
+    fix = "retry, set a longer deadline_ms, or check that this is a node's client address"
     return RequestTimeout(f"{message}; {fix}", details={"cause": "deadline"})
 
 
 def unknown(what: str, cause: str) -> Outcome:
     """Return the error for a write that may have been applied."""
-    return RequestTimeout(f"{what}; a write may have been applied: read to know", details={"cause": cause})
+    return RequestTimeout(f"{what}; a write may have been applied, so read the key to check", details={"cause": cause})
 
 
 def crowded_out() -> Outcome:

@@ -215,7 +215,7 @@ class Client(BlockingOperations):
             self._connect()
             for operation in turns.under_way():
                 if operation.kind in WRITES:
-                    operation.settle(unknown("a signal's handler interrupted the client", "interrupted"))
+                    operation.settle(unknown("a signal handler interrupted the client", "interrupted"))
                 else:
                     self._machine.submit(operation)
         self._is_changing = True

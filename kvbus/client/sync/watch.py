@@ -54,7 +54,7 @@ def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Gene
     try:
         while True:
             if os.getpid() != process:
-                raise RuntimeError("a watch belongs to the process that began it: call watch() again in the other one")
+                raise RuntimeError("a watch belongs to the process that started it; call watch() again after a fork")
             change = told.get()
             if isinstance(change, BaseException):
                 raise change

@@ -62,7 +62,7 @@ class Attempts:
         """Return why there is no endpoint, or an empty string if there is one or the lookup may still succeed."""
         if self._endpoints:
             return ""
-        no_answer = "the lookup of its name is not answered" if now - self._begun >= _PATIENCE_SECONDS else ""
+        no_answer = "the DNS lookup has not completed" if now - self._begun >= _PATIENCE_SECONDS else ""
         return self._names.failure(self._host) or no_answer
 
     def _found(self, now: float) -> list[str]:

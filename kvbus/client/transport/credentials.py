@@ -29,13 +29,13 @@ _PLAIN, _ENCRYPTED = "NULL", "CURVE"
 # A node that is stopping may also close the connection, but not repeatedly.
 _HANG_UPS = 3
 
-_UNKNOWN_KEY = "this client's key is not known there; have it added to the nodes' clients.toml"
-_NO_KEY = "only clients with a key are let in; name a key file (key=…, kvbus --key or KVBUS_KEY)"
+_UNKNOWN_KEY = "the node does not know this client's key; add it to the nodes' clients.toml"
+_NO_KEY = "the cluster requires credentials; specify a credentials file (key=…, kvbus --key or KVBUS_KEY)"
 _NEEDS_NONE = (
-    "plain text is spoken there; connect without a key (unset KVBUS_KEY, or key=''), or to the cluster that it is for"
+    "the cluster is not secured; connect without credentials (unset KVBUS_KEY, or key=''), or check the address"
 )
 _OTHER_CLUSTER = (
-    "that cluster has another key than this client's file says; connect to the right one, or get the file anew"
+    "the cluster's key does not match the credentials file; check the address, or get a current credentials file"
 )
 
 
