@@ -1,4 +1,4 @@
-"""No file names a package index or a folder of somebody's machine: both are wrong everywhere else."""
+"""No file contains a package index URL or a machine-specific path, because neither works on other machines."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 
 from tests.tidy.tree import CHECKOUT, files
 
-# One letter of each pattern stands in brackets, so that this file does not match itself.
+# One letter of each pattern is in brackets, so that this file does not match itself.
 _INDEXES = (r"p[y]pi\.org", r"p[y]thonhosted\.org", r"registry\.[n]pmjs", r"registry\.[y]arnpkg", r"proxy\.[g]olang")
 _FOLDERS = (r"(?<![\w.$})])/(?:[w]ork|[r]oot)/", r"(?<![\w.])/[h]ome/\w", r"(?<![\w.])/[U]sers/\w", r"/opt/[p]ypi")
 _ADDRESS = re.compile("|".join((*_INDEXES, *_FOLDERS)))
 
 
 def addresses(path: Path, root: Path = CHECKOUT) -> list[str]:
-    """List lines of a text file that name a package index or a machine's folder; none for other files."""
+    """List the lines that contain a package index or a machine-specific path. Binary files are ignored."""
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
     except UnicodeDecodeError:
@@ -25,11 +25,11 @@ def addresses(path: Path, root: Path = CHECKOUT) -> list[str]:
     return [f"{name}:{number}: {line.strip()}" for number, line in enumerate(lines, 1) if _ADDRESS.search(line)]
 
 
-def test_no_file_names_an_index_or_a_machine() -> None:
+def test_no_file_contains_a_package_index_or_machine_path() -> None:
     assert [line for path in files() for line in addresses(path)] == []
 
 
-def test_the_lock_holds_hashes_and_no_address() -> None:
+def test_lock_file_has_hashes_and_no_urls() -> None:
     lock = (CHECKOUT / "requirements.lock").read_text(encoding="utf-8")
     assert "://" not in lock
     assert lock.count("==") > 0
@@ -38,12 +38,12 @@ def test_the_lock_holds_hashes_and_no_address() -> None:
 
 
 @pytest.mark.parametrize("name", ["hatchling", "editables", "pytest", "hypothesis", "pyzmq", "cbor2"])
-def test_the_lock_builds_and_tests_without_anything_else(name: str) -> None:
+def test_lock_file_pins_build_and_test_dependencies(name: str) -> None:
     lock = (CHECKOUT / "requirements.lock").read_text(encoding="utf-8")
     assert re.search(rf"^{name}==", lock, re.MULTILINE)
 
 
-def test_there_is_one_lock() -> None:
+def test_there_is_only_one_lock_file() -> None:
     assert [path.name for path in files() if path.name in ("uv.lock", "pylock.toml", "poetry.lock")] == []
 
 
@@ -58,7 +58,7 @@ def test_there_is_one_lock() -> None:
         "/h~ome/somebody/kvbus",
     ],
 )
-def test_an_address_is_found(tmp_path: Path, line: str) -> None:
+def test_package_index_or_machine_path_is_detected(tmp_path: Path, line: str) -> None:
     whole = line.replace("~", "")
     (tmp_path / "planted.txt").write_text(f"fine\n{whole}\n", encoding="utf-8")
     assert addresses(tmp_path / "planted.txt", tmp_path) == [f"planted.txt:2: {whole}"]
@@ -67,6 +67,6 @@ def test_an_address_is_found(tmp_path: Path, line: str) -> None:
 @pytest.mark.parametrize(
     "line", ["tests/work/x", "$(CURDIR)/root/x", "docs/home/page", "https://www.rfc-editor.org/rfc/rfc8949"]
 )
-def test_a_path_inside_the_checkout_is_let_through(tmp_path: Path, line: str) -> None:
+def test_relative_paths_and_other_urls_are_allowed(tmp_path: Path, line: str) -> None:
     (tmp_path / "fine.txt").write_text(line, encoding="utf-8")
     assert addresses(tmp_path / "fine.txt", tmp_path) == []

@@ -1,4 +1,4 @@
-"""docs/CONFIGURATION.md has every setting, with its default."""
+"""docs/CONFIGURATION.md lists every setting with its default."""
 
 from __future__ import annotations
 

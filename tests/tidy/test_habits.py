@@ -1,4 +1,4 @@
-"""Small habits that a reader should be able to rely on everywhere."""
+"""Coding conventions that apply to the whole repository."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.tidy.tree import ROOMS, SHIPPED, Source, dotted, sources
 
-# Each of these wraps one library that has no types, and nothing else.
+# Each of these modules only wraps one untyped library.
 ADAPTERS: tuple[str, ...] = (
     "kvbus/contrib/django.py",
     "kvbus/runtime/scheduler.py",
@@ -33,12 +33,12 @@ def checker_ignores(source: Source) -> list[str]:
 
 
 def unfinished(source: Source) -> list[str]:
-    """List comments that put work off."""
+    """List comments that mark unfinished work."""
     return [source.breach(line, text) for line, text in source.comments if _UNFINISHED.search(text)]
 
 
 def prints(source: Source) -> list[str]:
-    """List calls of ``print`` where no person is reading."""
+    """List calls of ``print`` outside the command line, the benchmarks and the tests."""
     if source.path.startswith(_MAY_PRINT):
         return []
     calls = [node for node in ast.walk(source.tree) if isinstance(node, ast.Call) and dotted(node.func) == "print"]
@@ -46,13 +46,12 @@ def prints(source: Source) -> list[str]:
 
 
 def bare_excepts(source: Source) -> list[str]:
-    """List handlers that catch everything without saying so."""
     handlers = [node for node in ast.walk(source.tree) if isinstance(node, ast.ExceptHandler) and node.type is None]
     return [source.breach(handler.lineno, "bare except") for handler in handlers]
 
 
 def undocumented(source: Source) -> list[str]:
-    """List the module, and its public classes, functions and methods, where they have no docstring."""
+    """List the module and its public classes, functions and methods if they have no docstring."""
     found = [] if ast.get_docstring(source.tree) or not source.text.strip() else [source.breach(1, "module")]
     return found + [source.breach(node.lineno, name) for name, node in _public(source.tree) if not _documented(node)]
 
@@ -66,7 +65,7 @@ def _public(parent: ast.Module | ast.ClassDef, prefix: str = "") -> Iterator[tup
 
 
 def _documented(node: Documented) -> bool:
-    # An overload and a setter are explained at the function that they belong to.
+    # Overloads and setters are documented on the function that they belong to.
     explained_elsewhere = any(dotted(mark).endswith(("overload", ".setter")) for mark in node.decorator_list)
     return explained_elsewhere or bool(ast.get_docstring(node))
 
@@ -75,43 +74,43 @@ def test_type_checkers_and_linter_are_silenced_only_in_adapters() -> None:
     assert [breach for source in sources(*ROOMS) for breach in checker_ignores(source)] == []
 
 
-def test_every_adapter_on_the_list_exists_and_needs_to_be_there() -> None:
+def test_every_listed_adapter_exists_and_has_an_ignore_comment() -> None:
     by_path = {source.path: source for source in sources(*ROOMS)}
     assert [path for path in ADAPTERS if not any(_IGNORE.search(text) for _, text in by_path[path].comments)] == []
 
 
-def test_no_work_is_put_off_in_a_comment() -> None:
+def test_no_comment_marks_unfinished_work() -> None:
     assert [breach for source in sources(*ROOMS) for breach in unfinished(source)] == []
 
 
-def test_nothing_below_the_command_line_prints() -> None:
+def test_library_code_does_not_print() -> None:
     assert [breach for source in sources(*ROOMS) for breach in prints(source)] == []
 
 
-def test_no_handler_catches_everything_unsaid() -> None:
+def test_no_handler_is_a_bare_except() -> None:
     assert [breach for source in sources(*ROOMS) for breach in bare_excepts(source)] == []
 
 
-def test_everything_public_says_what_it_does() -> None:
+def test_public_definitions_have_docstrings() -> None:
     assert [breach for source in sources(*SHIPPED) for breach in undocumented(source)] == []
 
 
 @pytest.mark.parametrize(
     "mark", ["type: ignore", "type:ignore[misc]", "pyright: ignore", "pyright: basic", "noqa: E501"]
 )
-def test_a_silenced_checker_is_found(mark: str) -> None:
+def test_ignore_comment_is_detected(mark: str) -> None:
     assert checker_ignores(Source("kvbus/core/planted.py", f"x = 1  # {mark}\n"))
 
 
-def test_a_mark_inside_a_string_is_let_through() -> None:
+def test_ignore_marker_inside_a_string_is_allowed() -> None:
     assert not checker_ignores(Source("kvbus/core/pure.py", "x = '# type: ignore'\n"))
 
 
-def test_work_put_off_is_found() -> None:
+def test_todo_comment_is_detected() -> None:
     assert unfinished(Source("kvbus/planted.py", "x = 1  # TODO: later\n"))
 
 
-def test_a_print_is_found_but_not_in_the_command_line() -> None:
+def test_print_is_detected_except_in_the_cli() -> None:
     assert prints(Source("kvbus/runtime/planted.py", "def f():\n    print(1)\n")) == [
         "kvbus/runtime/planted.py:2: prints"
     ]
@@ -123,7 +122,7 @@ def test_a_bare_except_is_found() -> None:
     assert not bare_excepts(Source("kvbus/planted.py", "try:\n    f()\nexcept OSError:\n    pass\n"))
 
 
-def test_a_missing_docstring_is_found_wherever_it_is_public() -> None:
+def test_missing_public_docstrings_are_detected() -> None:
     planted = "class A:\n    def f(self): ...\n    def _g(self): ...\nasync def h(): ...\n"
     assert [line.split()[-1] for line in undocumented(Source("kvbus/planted.py", planted))] == [
         "module",

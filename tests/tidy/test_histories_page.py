@@ -1,4 +1,4 @@
-"""docs/HISTORIES.md says what is so: its examples run and print what stands there, and its table has every field."""
+"""The examples in docs/HISTORIES.md run and print the output shown, and its table lists every field."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _PATH = os.pathsep.join(str(CHECKOUT / package) for package in (".", "modes", "s
 _ENVIRONMENT = {**os.environ, "PYTHONPATH": _PATH}
 
 
-def test_there_are_three_examples_and_each_file_has_its_run() -> None:
+def test_each_of_the_three_example_files_has_a_command() -> None:
     assert (
         list(_FILES) == [command.split()[1] for _, command, _ in _RUNS] == ["pass.jsonl", "stale.jsonl", "lost.jsonl"]
     )

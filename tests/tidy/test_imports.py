@@ -1,7 +1,7 @@
-"""Who imports whom: what each plug-in may see, and what a client must never load.
+"""Import rules: the modules that each package may import, and those that a client must never load.
 
-The layers between packages of ``kvbus`` are contracts of import-linter in pyproject.toml. These tests hold for single
-imports what those contracts cannot say: *nothing but*.
+The import-linter contracts in pyproject.toml enforce the layers of ``kvbus``. These tests add allow-lists for
+individual imports, which those contracts cannot express.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ TOO_HEAVY_FOR_A_CLIENT = (
     "apscheduler", "kvbus.core.node", "kvbus.runtime", "kvbus_modes", "kvbus_storage", "prometheus_client", "pydantic",
     "pydantic_settings", "rich", "starlette", "structlog", "typer", "uvicorn",
 )  # fmt: skip
-# Public names must cost nothing until they are used.
+# Public names are imported lazily, on first use.
 TOO_HEAVY_FOR_THE_PACKAGE = (*TOO_HEAVY_FOR_A_CLIENT, "asyncio", "cbor2", "kvbus.client", "kvbus.core", "mmh3", "zmq")
 
 
@@ -67,7 +67,7 @@ def _below(name: str, allowed: tuple[str, ...]) -> bool:
 
 
 def loaded_by(statement: str) -> list[str]:
-    """Run ``statement`` in a fresh interpreter and return the names of all modules it has then."""
+    """Run ``statement`` in a fresh interpreter and return the names of all loaded modules."""
     code = f"{statement}\nimport json, sys\njson.dump(sorted(sys.modules), sys.stdout)"
     path = os.pathsep.join(str(CHECKOUT / package) for package in (".", "modes", "storage"))
     run = subprocess.run(
@@ -78,30 +78,30 @@ def loaded_by(statement: str) -> list[str]:
 
 
 @pytest.mark.parametrize("package", MAY_IMPORT)
-def test_each_package_imports_nothing_but_what_lies_below_it(package: str) -> None:
+def test_each_package_imports_only_its_allowed_packages(package: str) -> None:
     assert [breach for source in sources(package) for breach in strangers(source, MAY_IMPORT[package])] == []
 
 
-def test_plug_ins_are_named_in_one_place() -> None:
+def test_only_the_plugins_module_imports_plug_ins() -> None:
     allowed = ("kvbus",)
     elsewhere = [source for source in sources("kvbus") if source.path != "kvbus/plugins.py"]
     assert [breach for source in elsewhere for breach in strangers(source, allowed)] == []
 
 
-def test_the_client_loads_no_server() -> None:
+def test_client_import_loads_no_server_modules() -> None:
     assert [name for name in loaded_by("import kvbus.client") if name in TOO_HEAVY_FOR_A_CLIENT] == []
 
 
-def test_the_package_alone_loads_nothing_heavy() -> None:
+def test_package_import_loads_no_heavy_modules() -> None:
     assert [name for name in loaded_by("import kvbus") if name in TOO_HEAVY_FOR_THE_PACKAGE] == []
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_public_name_resolves() -> None:
     loaded = loaded_by("import kvbus\nfor name in kvbus.__all__: getattr(kvbus, name)")
     assert "kvbus.client" in loaded
 
 
-def test_a_heavy_module_is_found() -> None:
+def test_heavy_module_is_detected() -> None:
     assert "pydantic" in loaded_by("import pydantic")
 
 
@@ -116,5 +116,5 @@ def test_a_heavy_module_is_found() -> None:
         ("modes/kvbus_modes", "from kvbus.runtime import driver"),
     ],
 )
-def test_a_stranger_is_found_even_inside_a_function(package: str, line: str) -> None:
+def test_forbidden_import_is_detected_inside_a_function(package: str, line: str) -> None:
     assert strangers(Source(f"{package}/planted.py", f"def late():\n    {line}\n"), MAY_IMPORT[package])

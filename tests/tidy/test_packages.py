@@ -1,4 +1,4 @@
-"""``make demo`` installs what kvbus runs with, and no development tools."""
+"""``make demo`` installs the runtime dependencies and no development tools."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import runpy
 from tests.tidy.tree import CHECKOUT
 
 
-def test_what_runs_needs_no_development_tools() -> None:
+def test_runtime_dependencies_exclude_development_tools() -> None:
     script = runpy.run_path(str(CHECKOUT / ".ci" / "packages.py"))
     lock = script["locked"]((CHECKOUT / "requirements.lock").read_text(encoding="utf-8"))
     names = script["needed"](lock, (CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))

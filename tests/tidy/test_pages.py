@@ -1,4 +1,4 @@
-"""Pages name files, sections and other pages that there are."""
+"""The files, sections and pages that the documentation refers to exist."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _SECTION = re.compile(r'\b([A-Z_]+\.md)(?:, "([^"\n]+)")?')
 
 
 def anchors(page: Path) -> list[str]:
-    """Return what a link may name behind ``#``: headings in small letters, without punctuation, spaces as hyphens."""
+    """Return a page's link anchors: its headings in lower case, without punctuation and with hyphens for spaces."""
     headings = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
 
 def broken(page: Path, text: str) -> list[str]:
-    """List the links and paths in a page's ``text`` that lead nowhere."""
+    """List the broken links and paths in a page's ``text``."""
     found = [path for path in _PATH.findall(text) if not (CHECKOUT / path).exists()]
     found += [name for name in _MODULE.findall(text) if name not in _MODULES]
     for name, anchor in _LINK.findall(text):
@@ -35,11 +35,11 @@ def broken(page: Path, text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", _PAGES, ids=lambda page: page.relative_to(CHECKOUT).as_posix())
-def test_what_a_page_names_is_there(page: Path) -> None:
+def test_links_and_paths_in_pages_exist(page: Path) -> None:
     assert broken(page, page.read_text(encoding="utf-8")) == []
 
 
-def test_what_the_code_says_of_pages_is_there() -> None:
+def test_pages_and_sections_cited_in_source_exist() -> None:
     pages = {page.name: page.read_text(encoding="utf-8") for page in _PAGES}
     missing = [
         source.breach(source.text.count("\n", 0, found.start()) + 1, found[0])
@@ -50,13 +50,13 @@ def test_what_the_code_says_of_pages_is_there() -> None:
     assert missing == []
 
 
-def test_ci_runs_the_tests_once_by_the_command_that_the_readme_names() -> None:
+def test_ci_runs_the_tests_once_with_the_readme_command() -> None:
     steps = (CHECKOUT / ".ci" / "run").read_text(encoding="utf-8").splitlines()
     assert "$ make test " in (CHECKOUT / "README.md").read_text(encoding="utf-8")
     assert [step for step in steps if step in ("make lint", "make test", "make check")] == ["make lint", "make test"]
 
 
-def test_what_leads_nowhere_is_found() -> None:
+def test_broken_links_and_paths_are_detected() -> None:
     text = (
         "`kvbus/gone.py` `kvbus/core/` `gone.py` [a](docs/GONE.md) [b](README.md#gone) [c](https://a.b/x) [d](#limits)"
     )

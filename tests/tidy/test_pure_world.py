@@ -1,4 +1,4 @@
-"""The pure world has no clock, socket, file, thread or luck of its own, and no order that differs between two runs."""
+"""The pure packages use no clock, socket, file, thread or global randomness, and iterate deterministically."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Scope = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def worldly_imports(source: Source) -> list[str]:
-    """List imports of the outer world, and of ``random``'s hidden global generator."""
+    """List imports of modules that perform I/O or concurrency, and of the global generator in ``random``."""
     found: list[str] = []
     for line, name in imports(source.tree):
         if name.split(".")[0] in _BANNED_MODULES or (name.startswith("random.") and name != "random.Random"):
@@ -34,7 +34,7 @@ def worldly_imports(source: Source) -> list[str]:
 
 def worldly_calls(source: Source) -> list[str]:
     """List calls that read a clock, the memory layout, the global generator or a file."""
-    # __hash__ answers for one process only, and nothing is ever ordered by it.
+    # The result of __hash__ is only used within one process, and never for ordering.
     allowed = {
         inner
         for node in ast.walk(source.tree)
@@ -53,7 +53,7 @@ def _worldly(call: ast.Call) -> bool:
 
 
 def iterated_sets(source: Source) -> list[str]:
-    """List iterations over what is, as far as one file shows, a set; ``sorted(...)`` is the way to do it."""
+    """List iterations over values that the file shows to be sets. Such code must use ``sorted(...)``."""
     found: list[str] = []
     for scope, known in _scopes(source.tree, frozenset()):
         for node in _own(scope):
@@ -66,7 +66,7 @@ def iterated_sets(source: Source) -> list[str]:
 
 
 def _scopes(scope: Scope, outer: frozenset[str]) -> Iterator[tuple[Scope, frozenset[str]]]:
-    """Yield each scope with the names that are sets in it; a class knows its ``self.x`` in all of its methods."""
+    """Yield each scope with the names that are sets in it. ``self.x`` is known in all methods of its class."""
     known = outer | _set_names(scope)
     if isinstance(scope, ast.ClassDef):
         known |= {f"self.{name}" for name in _set_names(scope)}
@@ -79,7 +79,7 @@ def _scopes(scope: Scope, outer: frozenset[str]) -> Iterator[tuple[Scope, frozen
 
 
 def _own(scope: Scope) -> Iterator[ast.AST]:
-    """Yield what belongs to the scope itself; an inner function or class is yielded but not entered."""
+    """Yield the AST nodes of the scope itself. A nested function or class is yielded but not entered."""
     waiting: list[ast.AST] = list(ast.iter_child_nodes(scope))
     while waiting:
         node = waiting.pop()
@@ -134,7 +134,7 @@ def _iterated(node: ast.AST) -> list[ast.expr]:
 
 
 @pytest.mark.parametrize("rule", [worldly_imports, worldly_calls, iterated_sets], ids=lambda rule: rule.__name__)
-def test_the_pure_world_stays_pure(rule: Callable[[Source], list[str]]) -> None:
+def test_pure_packages_are_deterministic(rule: Callable[[Source], list[str]]) -> None:
     assert [breach for source in sources(*PURE_PACKAGES) for breach in rule(source)] == []
 
 
@@ -148,14 +148,14 @@ def test_the_pure_world_stays_pure(rule: Callable[[Source], list[str]]) -> None:
         "import zmq.asyncio",
     ],
 )
-def test_an_import_of_the_world_is_found(line: str) -> None:
+def test_impure_import_is_detected(line: str) -> None:
     assert worldly_imports(Source("kvbus/core/planted.py", f"def late():\n    {line}\n"))
 
 
 @pytest.mark.parametrize(
     "call", ["random.random()", "random.shuffle(a)", "Random()", "datetime.now()", "date.today()", "hash(a)", "open(a)"]
 )
-def test_a_call_into_the_world_is_found(call: str) -> None:
+def test_impure_call_is_detected(call: str) -> None:
     assert worldly_calls(Source("kvbus/core/planted.py", f"x = {call}\n"))
 
 
@@ -173,7 +173,7 @@ def test_a_call_into_the_world_is_found(call: str) -> None:
         "a = set()\nx = a.pop()",
     ],
 )
-def test_an_iterated_set_is_found(text: str) -> None:
+def test_set_iteration_is_detected(text: str) -> None:
     assert len(iterated_sets(Source("kvbus/core/planted.py", text + "\n"))) == 1
 
 
@@ -188,6 +188,6 @@ def test_an_iterated_set_is_found(text: str) -> None:
         "class A:\n    def __hash__(self): return hash(self.x)",
     ],
 )
-def test_pure_code_is_let_through(text: str) -> None:
+def test_pure_code_is_allowed(text: str) -> None:
     source = Source("kvbus/core/pure.py", text + "\n")
     assert worldly_imports(source) + worldly_calls(source) + iterated_sets(source) == []

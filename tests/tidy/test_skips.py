@@ -1,4 +1,4 @@
-"""In CI a skip is a failure: proven on planted test files that skip in every way there is."""
+"""In CI a skipped test fails. Generated test files cover every way to skip."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def test_a_skip_fails_in_ci(ci_run: subprocess.CompletedProcess[str], way: str) 
     assert "no compiler" in told[0]
 
 
-def test_a_skip_elsewhere_passes_and_says_why(tmp_path: Path) -> None:
+def test_skip_outside_ci_passes_and_shows_the_reason(tmp_path: Path) -> None:
     run = _run(tmp_path, {"call": _PLANTED["call"]}, "0")
     assert run.returncode == 0
     assert "no compiler" in run.stdout
 
 
-def test_a_failure_prints_the_seed_that_repeats_it(ci_run: subprocess.CompletedProcess[str]) -> None:
+def test_failure_prints_the_seed_that_reproduces_it(ci_run: subprocess.CompletedProcess[str]) -> None:
     assert ci_run.returncode == 1
     assert "FAILED test_property.py::test_it" in ci_run.stdout
     assert "profile ci, repeat with --hypothesis-seed=" in ci_run.stdout

@@ -1,4 +1,4 @@
-"""The checkout's files as the tidy rules see them, and how a breach is written down."""
+"""Access to the repository's files for the tidy tests, and formatting of rule violations."""
 
 from __future__ import annotations
 
@@ -27,22 +27,24 @@ class Source:
 
     @cached_property
     def tree(self) -> ast.Module:
-        """Return the syntax tree."""
         return ast.parse(self.text, self.path)
 
     @cached_property
     def comments(self) -> list[tuple[int, str]]:
-        """Return each comment with its line."""
+        """Return each comment with its line number."""
         tokens = tokenize.generate_tokens(io.StringIO(self.text).readline)
         return [(token.start[0], token.string) for token in tokens if token.type == tokenize.COMMENT]
 
     def breach(self, line: int, what: str) -> str:
-        """Write a breach down as ``path:line: what``."""
+        """Format a violation as ``path:line: what``."""
         return f"{self.path}:{line}: {what}"
 
 
 def files(root: Path = CHECKOUT) -> list[Path]:
-    """Return what a checkout holds, sorted; no dot folder but ``.ci``, no build. Needs no git."""
+    """Return the sorted files of a checkout, without using git.
+
+    Build output and dot directories other than ``.ci`` are excluded.
+    """
     found: list[Path] = []
     for folder, folders, names in os.walk(root):
         folders[:] = [f for f in folders if f == ".ci" or not (f.startswith(".") or f in _LEFT_OUT)]
@@ -57,13 +59,13 @@ def sources(*packages: str) -> list[Source]:
 
 @cache
 def _all_sources() -> list[Source]:
-    """Read every file once: each rule walks the same trees."""
+    """Read every file only once, because all rules walk the same syntax trees."""
     paths = [path for path in files() if path.suffix == ".py"]
     return [Source(path.relative_to(CHECKOUT).as_posix(), path.read_text(encoding="utf-8")) for path in paths]
 
 
 def dotted(node: ast.AST) -> str:
-    """Return ``a.b.c`` for a name or a chain of attributes; empty for anything else."""
+    """Return ``a.b.c`` for a name or a chain of attributes, and an empty string for any other node."""
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):
@@ -73,7 +75,7 @@ def dotted(node: ast.AST) -> str:
 
 
 def imports(tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Yield line and full dotted name of everything that is imported, at the top or inside a function."""
+    """Yield the line number and full dotted name of every import, including imports inside functions."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)

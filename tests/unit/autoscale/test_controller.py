@@ -1,4 +1,4 @@
-"""The controller over clusters that are made up: what it does, and that it may be killed at any moment."""
+"""The autoscale controller on fake clusters: its actions, and recovery after it is killed at any point."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ RULES = Rules(min=3, max=5, out_after=20, in_after=40, pause=30)
 
 
 class Killed(BaseException):
-    """The controller's process ends here."""
+    """Simulates the death of the controller's process."""
 
 
 @dataclass
 class Process:
-    """A node: ``starting``, ``up``, ``leaving``, then ``gone``."""
+    """A node, whose state goes through ``starting``, ``up``, ``leaving`` and ``gone``."""
 
     name: str
     begun: int = 0
@@ -39,7 +39,10 @@ class Process:
 
 
 class World:
-    """A cluster whose nodes join and leave in their own time; a controller may be killed beside each deed."""
+    """A fake cluster whose nodes take time to join and leave.
+
+    The controller may be killed just before or after each action.
+    """
 
     def __init__(self, deaths: Random | None = None) -> None:
         self.now = 0
@@ -80,7 +83,7 @@ class World:
 
     def end(self, name: str) -> None:
         if name in self.running and self.running[name].state != "gone":
-            # No provider takes this for an error of its own.
+            # pytest.fail raises an exception that no provider catches.
             pytest.fail(f"{name} was ended and is {self.running[name].state}")
         self.running.pop(name, None)
 
@@ -175,7 +178,7 @@ def test_a_cluster_grows_and_shrinks_with_its_traffic(
 
 @PROVIDERS
 @pytest.mark.parametrize("seed", range(15))
-def test_whoever_follows_a_killed_controller_finishes_what_it_began(
+def test_restarted_controller_finishes_interrupted_changes(
     make: Callable[..., Callable[[], Provider]], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = World(Random(seed))
@@ -197,7 +200,7 @@ def test_whoever_follows_a_killed_controller_finishes_what_it_began(
 
 
 @PROVIDERS
-def test_as_many_nodes_as_there_are_copies_stay_also_where_max_is_less(
+def test_cluster_never_shrinks_below_the_replication_factor(
     make: Callable[..., Callable[[], Provider]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = World()
@@ -208,7 +211,7 @@ def test_as_many_nodes_as_there_are_copies_stay_also_where_max_is_less(
     assert (decision.cause, len(world.living)) == ("on target", 3)
 
 
-def test_a_dry_run_says_what_it_would_do_and_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dry_run_reports_its_decision_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     world, said = World(), list[str]()
     world.traffic = 2.9
     steps = controller(world, by_command(world, monkeypatch)(), said, is_dry=True)
@@ -219,7 +222,7 @@ def test_a_dry_run_says_what_it_would_do_and_does_nothing(monkeypatch: pytest.Mo
     assert len(world.running) == 3
 
 
-def test_a_cluster_that_does_not_answer_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_cluster_is_not_scaled(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     world.is_reachable = False
     decision = controller(world, by_command(world, monkeypatch)()).turn()

@@ -1,4 +1,4 @@
-"""The Kubernetes provider against an API on loopback, through Kubernetes' own client."""
+"""The Kubernetes provider, using the official client against a fake API server on loopback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.fake_kubernetes import FakeKubernetes, fake_kubernetes
 
 
 def need_kubernetes(module: str = "kubernetes.client") -> Any:
-    """Return a module of the packages that only these tests need."""
+    """Import a module of the optional Kubernetes packages, or skip the test."""
     try:
         return import_module(module)
     except ModuleNotFoundError:
@@ -40,7 +40,7 @@ def server() -> Iterator[FakeKubernetes]:
         yield found
 
 
-def test_a_pod_is_added_once_however_often_it_is_asked_for(server: FakeKubernetes) -> None:
+def test_adding_a_pod_is_idempotent(server: FakeKubernetes) -> None:
     pods, view = provider(server), seen()
     assert pods.new_name(view) == "kvbus-4"
     pods.add("kvbus-4", view)
@@ -50,7 +50,7 @@ def test_a_pod_is_added_once_however_often_it_is_asked_for(server: FakeKubernete
     assert pods.starting(seen(count=5)) == []
 
 
-def test_the_last_pod_is_removed_when_it_has_left_and_not_before(server: FakeKubernetes) -> None:
+def test_last_pod_is_removed_only_after_it_has_left(server: FakeKubernetes) -> None:
     pods = provider(server)
     assert pods.leaver(seen(), 3) == "kvbus-3"
     assert pods.left(seen()) == []
@@ -61,7 +61,7 @@ def test_the_last_pod_is_removed_when_it_has_left_and_not_before(server: FakeKub
     assert server.replicas == 3
 
 
-def test_a_pod_that_has_a_name_for_the_second_time_is_not_taken_for_the_first_one(server: FakeKubernetes) -> None:
+def test_reused_pod_name_is_not_confused_with_the_former_member(server: FakeKubernetes) -> None:
     view = seen(3)
     provider(server).remove("kvbus-3", view)
     provider(server).add("kvbus-3", view)
@@ -73,7 +73,7 @@ def test_a_pod_that_has_a_name_for_the_second_time_is_not_taken_for_the_first_on
     assert (after_a_restart.starting(left), after_a_restart.left(left)) == ([], ["kvbus-3"])
 
 
-def test_what_somebody_else_has_changed_meanwhile_stays(server: FakeKubernetes) -> None:
+def test_concurrent_change_to_the_statefulset_is_not_overwritten(server: FakeKubernetes) -> None:
     pods = provider(server)
     found = pods._read()
     server.apply([{"op": "add", "path": "/spec/replicas", "value": 7}])
@@ -82,7 +82,7 @@ def test_what_somebody_else_has_changed_meanwhile_stays(server: FakeKubernetes) 
     assert server.replicas == 7
 
 
-def test_a_statefulset_that_is_not_there_is_named(server: FakeKubernetes) -> None:
+def test_missing_statefulset_is_named_in_the_error(server: FakeKubernetes) -> None:
     with pytest.raises(KubernetesError, match="StatefulSet other in data: Not Found"):
         provider(server, "other").new_name(seen())
 

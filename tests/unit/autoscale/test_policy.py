@@ -1,4 +1,4 @@
-"""When a cluster grows and shrinks: case by case, and over a simulated week."""
+"""The scaling policy, tested on individual cases and over a simulated week."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DAY = 24 * HOUR
 
 
 def seen(*parts: tuple[float, dict[str, Any]], nodes: int = 4) -> list[Sample]:
-    """Return a sample every ten seconds until now; each part is for how many minutes, and what was so."""
+    """Return one sample per ten seconds up to now. Each part is a duration in minutes and the samples' fields."""
     samples: list[Sample] = []
     at = NOW
     for minutes, fields in reversed(parts):
@@ -42,14 +42,14 @@ FAIR: dict[str, Any] = {"load": 0.5}
         (seen((20, FAIR), (1, HIGH)), 0, "not for long"),
         (seen((20, FAIR), (2.2, HIGH)), 1, "above target"),
         (seen((20, HIGH), (0.2, FAIR), (1, HIGH)), 0, "not for long"),
-        # Who has too much to do may answer late.
+        # An overloaded node may respond late.
         (seen((20, FAIR), (1, HIGH), (0.2, {"load": None}), (1, HIGH)), 1, "above target"),
         (seen((20, HIGH), nodes=5), 0, "at max"),
         (seen((20, LOW)), -1, "below target"),
         (seen((20, FAIR), (14, LOW)), 0, "not for long"),
         (seen((20, LOW), (0.2, {"load": None}), (10, LOW)), 0, "not for long"),
         (seen((20, LOW), nodes=3), 0, "at min"),
-        # Three would have 0.53 each: below their target, but not well below.
+        # Three nodes would each have a load of 0.53, which is below the target but not by enough.
         (seen((20, {"load": 0.4})), 0, "on target"),
         (seen((20, HIGH), (0.2, {**HIGH, "away": "n2 is down"})), 0, "member away"),
         (seen((20, LOW), (0.2, {**LOW, "away": "n2 is suspect"})), 0, "member away"),
@@ -65,12 +65,12 @@ FAIR: dict[str, Any] = {"load": 0.5}
         (seen((20, {"load": 0.1, "disk": 0.5})), 0, "on target"),
     ],
 )
-def test_each_case_has_its_step_and_says_why(history: list[Sample], step: int, cause: str) -> None:
+def test_each_case_has_the_expected_step_and_cause(history: list[Sample], step: int, cause: str) -> None:
     decision = decide(RULES, history, NOW)
     assert (decision.step, decision.cause) == (step, cause)
 
 
-def test_a_reason_has_the_figures() -> None:
+def test_reason_includes_the_figures() -> None:
     assert decide(RULES, seen((20, HIGH)), NOW).reason == "4 nodes are 70% busy; 5 would do for 60%"
     full = decide(RULES, seen((20, {"load": 0.1, "disk": 0.8})), NOW).reason
     assert full == "a disk of 4 nodes is 80% full; 5 would do for 70%"
@@ -78,7 +78,7 @@ def test_a_reason_has_the_figures() -> None:
 
 @dataclass
 class Week:
-    """A cluster under ``traffic``, in nodes' whole time; data take three minutes to move."""
+    """A cluster under ``traffic``, in units of one fully busy node. Rebalancing takes three minutes."""
 
     traffic: Callable[[float], float]
     is_down: Callable[[float], bool] = lambda now: False
@@ -105,11 +105,11 @@ class Week:
 
 
 def waves(now: float) -> float:
-    """Return the traffic of a day: one node's whole time at night, two and a quarter at noon."""
+    """Return the daily traffic, which keeps about one node busy at night and two and a quarter at noon."""
     return 1.6 - 0.65 * cos(2 * pi * now / DAY)
 
 
-def test_a_week_of_days_and_nights_takes_few_steps_and_keeps_the_target() -> None:
+def test_simulated_week_meets_the_target_with_few_steps() -> None:
     spike, rise, death = 1 * DAY + 3 * HOUR, 3 * DAY + 9 * HOUR, 5 * DAY + 12 * HOUR
 
     def traffic(now: float) -> float:
@@ -132,7 +132,7 @@ def test_a_week_of_days_and_nights_takes_few_steps_and_keeps_the_target() -> Non
     assert above == []
 
 
-def test_a_steep_rise_is_answered_within_minutes() -> None:
+def test_steep_rise_scales_out_within_minutes() -> None:
     week = Week(lambda now: 1.5 if now < HOUR else 2.7)
     week.run(2 * HOUR)
     assert [step for _, step in week.steps] == [1, 1]

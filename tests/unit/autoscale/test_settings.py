@@ -1,4 +1,4 @@
-"""What ``kvbus autoscale`` is told, and what it tells the user's commands."""
+"""The settings of ``kvbus autoscale``, and the environment that it passes to the user's commands."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.monitoring import metrics_asked_for
 LOCAL: dict[str, Any] = {"provider": "local", "max": 5}
 
 
-def test_an_option_wins_over_the_file_and_both_have_the_same_names() -> None:
+def test_options_override_file_settings_of_the_same_name() -> None:
     file = {**LOCAL, "out-after": "90s", "in-after": "1h", "pause": 30, "target": 0.5}
     rules = autoscale_settings(file, {"out_after": "2m", "target": None}).rules
     assert rules == Rules(min=3, max=5, out_after=120, in_after=3600, pause=30, target=0.5)
 
 
-def test_what_is_not_said_is_as_the_policy_has_it() -> None:
+def test_omitted_settings_use_the_policy_defaults() -> None:
     assert autoscale_settings(LOCAL, {}).rules == Rules(min=3, max=5)
 
 
@@ -57,7 +57,7 @@ def test_a_wrong_setting_is_named(wrong: dict[str, object], said: str) -> None:
     assert str(caught.value) == said
 
 
-def test_a_table_around_the_settings_is_named_before_what_it_hides() -> None:
+def test_enclosing_table_is_reported_before_missing_settings() -> None:
     with pytest.raises(ConfigError, match=r"^--autoscale: there is no such setting; see --help$"):
         autoscale_settings({"autoscale": LOCAL}, {})
 
@@ -71,7 +71,7 @@ def members(*names: str, gone: tuple[str, ...] = ()) -> View:
     return View(members=tuple(Member(name=n, client=f"tcp://{n}:7400", is_gone=n in gone) for n in names))
 
 
-def test_a_command_is_told_what_the_new_node_needs(tmp_path: Path) -> None:
+def test_add_command_receives_the_new_nodes_environment(tmp_path: Path) -> None:
     script = tmp_path / "add.py"
     script.write_text(
         "import os, sys\n"
@@ -89,13 +89,13 @@ def test_a_command_is_told_what_the_new_node_needs(tmp_path: Path) -> None:
     assert provider.starting(view) == ["db3"]
 
 
-def test_a_command_that_fails_is_named_with_its_last_words() -> None:
+def test_failed_command_is_reported_with_its_last_output() -> None:
     provider = CommandProvider("sh -c 'echo no room left; exit 3'", "true")
     with pytest.raises(CommandFailed, match=r"^sh for db3 ended with 3: no room left$"):
         provider.add("db3", members("db1", "db2"))
 
 
-def test_a_script_without_its_first_line_is_told_what_it_lacks(tmp_path: Path) -> None:
+def test_script_without_a_shebang_gets_a_hint(tmp_path: Path) -> None:
     script = tmp_path / "add.sh"
     script.write_text("echo started\n")
     script.chmod(0o755)
@@ -103,13 +103,13 @@ def test_a_script_without_its_first_line_is_told_what_it_lacks(tmp_path: Path) -
         CommandProvider(str(script), "true").add("db3", members("db1", "db2"))
 
 
-def test_a_command_has_ended_although_the_node_that_it_started_says_more() -> None:
+def test_command_returns_although_its_child_keeps_the_output_open() -> None:
     began = monotonic()
     CommandProvider("sh -c 'sleep 5 &'", "true").add("db3", members("db1", "db2"))
     assert monotonic() - began < 4
 
 
-def test_the_name_of_a_node_that_has_left_is_not_given_again_when_its_folder_is_deleted(tmp_path: Path) -> None:
+def test_name_of_a_former_member_is_not_reused_after_folder_deletion(tmp_path: Path) -> None:
     place = ClusterFolder(tmp_path)
     place.write([planned_node(tmp_path, number, 7400) for number in range(3)])
     assert LocalProvider(place).new_name(members("n1", "n2", "n3", "n4", gone=("n4",))) == "n5"
@@ -124,7 +124,7 @@ def test_a_folder_has_one_controller_at_a_time(tmp_path: Path) -> None:
     os.close(claim(place))
 
 
-def test_the_last_node_that_has_left_is_ended_once_by_each_controller() -> None:
+def test_each_controller_removes_the_last_former_member_once() -> None:
     provider = CommandProvider("true", "true")
     view = members("a", "n1", "n2", "n9", "n10", "n11", gone=("n9", "n10"))
     assert (provider.new_name(view), provider.left(view)) == ("n12", ["n10"])
@@ -133,27 +133,27 @@ def test_the_last_node_that_has_left_is_ended_once_by_each_controller() -> None:
     assert CommandProvider("true", "true").left(view) == ["n10"]
 
 
-def test_members_without_a_number_get_one() -> None:
+def test_new_name_gets_a_number_if_members_have_none() -> None:
     assert CommandProvider("true", "true").new_name(members("paris", "rome")) == "rome-1"
 
 
 @pytest.mark.parametrize("command", ["", "it's", "./no-such-program db"])
-def test_what_is_no_command_is_refused(command: str) -> None:
+def test_invalid_command_is_rejected(command: str) -> None:
     with pytest.raises(ConfigError):
         CommandProvider(command, "true")
 
 
-def test_a_topology_of_an_earlier_version_has_members_too() -> None:
+def test_members_are_read_from_an_older_versions_topology() -> None:
     entry = {"name": "n1", "client": None, "status": "up"}
     assert read_members({"nodes": [entry]}) == (Member(name="n1"),)
 
 
-def test_a_disk_that_others_have_filled_is_full_and_an_empty_node_takes_nothing() -> None:
+def test_disk_share_is_own_data_over_own_data_plus_free_space() -> None:
     assert disk_share({"engine_table_bytes": 50 << 20, "engine_log_bytes": 10 << 20, "disk_free_mib": 40}) == 0.6
     assert disk_share({"engine_log_bytes": 0, "disk_free_mib": 0}) == 0.0
 
 
-def test_a_node_is_as_busy_as_it_was_between_two_answers() -> None:
+def test_busy_share_is_measured_between_two_samples() -> None:
     shares = BusyShares()
     assert shares.share("n1", 10.0, {"loop_busy_ms_total": 5_000}) is None
     assert shares.share("n1", 20.0, {"loop_busy_ms_total": 11_000}) == 0.6
@@ -161,7 +161,7 @@ def test_a_node_is_as_busy_as_it_was_between_two_answers() -> None:
     assert shares.share("n2", 30.0, {}) is None, "an earlier version does not say"
 
 
-def test_metrics_say_what_was_decided_and_why() -> None:
+def test_metrics_report_decisions_and_their_causes() -> None:
     metrics = AutoscaleMetrics(Rules(min=3, max=5))
     metrics.note("shop", Decision(1, "above target", "…"), Sample(at=0, nodes=3, load=0.7))
     metrics.note("shop", Decision(0, "failed", "…"), None)

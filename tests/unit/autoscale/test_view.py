@@ -1,4 +1,4 @@
-"""Whom ``kvbus autoscale`` asks, and so has leave: members of its own cluster alone."""
+"""``kvbus autoscale`` only queries and decommissions members of its own cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(view, "_DEADLINE_MS", 300)
 
 
-def test_another_cluster_at_the_ports_of_a_folder_is_left_alone(tmp_path: Path) -> None:
+def test_foreign_cluster_on_a_folders_ports_is_rejected(tmp_path: Path) -> None:
     with FakeNode(FakeStore(), cluster="kv") as stranger:
         stranger.join_cluster([stranger.address], 1)
         node = planned_node(tmp_path, 0, int(stranger.address.rpartition(":")[2]))
@@ -32,7 +32,7 @@ def test_another_cluster_at_the_ports_of_a_folder_is_left_alone(tmp_path: Path) 
             cluster_watch(tmp_path, None).look()
 
 
-def test_another_cluster_that_came_to_a_given_address_is_left_alone() -> None:
+def test_foreign_cluster_that_takes_over_an_address_is_rejected() -> None:
     with FakeNode(FakeStore(), cluster="ours") as node:
         node.join_cluster([node.address], 1)
         watch = Watch(lambda: [node.address])

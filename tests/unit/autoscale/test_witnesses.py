@@ -16,7 +16,7 @@ from kvbus.local import add_node
 
 
 def cluster(monkeypatch, **dcs):
-    """Return a watch of members in these data centres. The member named witness is idle and has a full disk."""
+    """Return a ``Watch`` of members in these data centres. The member named witness is idle and has a full disk."""
     nodes = [
         {"name": name, "client": f"tcp://{name}:1", "status": "up", "dc": dc, "witness": name == "witness"}
         for name, dc in dcs.items()

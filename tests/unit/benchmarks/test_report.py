@@ -1,4 +1,4 @@
-"""The benchmarks' arithmetic: percentiles, ratios, verdicts, and the report's rows."""
+"""The calculations of the benchmark report: percentiles, ratios, verdicts and rows."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def samples(*speeds: float, errors: int = 0) -> list[Sample]:
     return [Sample(speed, p50_us=1e6 / speed if speed else 0.0, p99_us=1.0, errors=errors) for speed in speeds]
 
 
-def test_percentiles_are_those_of_the_sorted_latencies() -> None:
+def test_percentiles_come_from_the_sorted_latencies() -> None:
     sample = Sample.of([float(number) for number in range(100, 0, -1)], seconds=2.0)
     assert (sample.ops_per_second, sample.p50_us, sample.p99_us) == (50.0, 51.0, 100.0)
 
 
-def test_a_loop_without_an_answer_has_figures_of_zero() -> None:
+def test_run_without_replies_reports_zeros() -> None:
     assert Sample.of([], seconds=2.0, errors=3, last_error="timeout") == Sample(0.0, 0.0, 0.0, 3, "timeout")
 
 
-def test_what_a_load_generator_printed_is_read() -> None:
+def test_load_generator_output_is_parsed() -> None:
     printed = {"ops_per_second": 5, "p50_us": 1.5, "p99_us": 2.5, "errors": 1, "last_error": "refused"}
     assert Sample.from_map(printed) == Sample(5, 1.5, 2.5, 1, "refused")
 
@@ -40,7 +40,7 @@ def test_a_missing_figure_is_named() -> None:
 
 
 def test_a_ratio_is_taken_within_each_round_and_not_between_medians() -> None:
-    # The machine slowed down from round to round: the ratios did not.
+    # The machine slows down from round to round, which does not affect the ratios.
     results = {OURS: samples(300, 200, 100), THEIRS: samples(100, 50, 50)}
     assert ratios(FASTER, results) == [3.0, 4.0, 2.0]
     row = bar_row(FASTER, results)
@@ -62,11 +62,11 @@ def test_less_is_better_for_latency(ours: float, verdict: str) -> None:
     assert bar_row(SOONER, {OURS: samples(ours), THEIRS: samples(100)}).verdict == verdict
 
 
-def test_a_latency_of_nothing_wins_nothing() -> None:
+def test_zero_latency_counts_as_not_measured() -> None:
     assert bar_row(SOONER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "not measured"
 
 
-def test_no_throughput_at_all_misses_the_bar() -> None:
+def test_zero_throughput_misses_the_bar() -> None:
     assert bar_row(FASTER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "missed"
 
 
@@ -82,7 +82,7 @@ def test_failed_operations_on_either_side_void_a_bar(broken: Scenario) -> None:
     assert (row.verdict, row.passed) == ("errors", False)
 
 
-def test_a_scenario_is_summed_up_by_medians_and_all_of_its_errors() -> None:
+def test_scenario_row_has_medians_and_total_errors() -> None:
     [row] = scenario_rows({OURS: samples(100, 400, 200, errors=2), THEIRS: []})
     assert (row.ops_per_second.median, row.ops_per_second.least, row.ops_per_second.greatest) == (200, 100, 400)
     assert (row.p50_us, row.errors) == (5000.0, 6)
@@ -97,7 +97,7 @@ def test_no_scenario_is_run_twice_in_a_round() -> None:
     assert len(scenarios()) == len(set(scenarios()))
 
 
-def test_every_goal_lies_behind_its_floor() -> None:
+def test_every_goal_is_at_least_as_strict_as_its_floor() -> None:
     assert [bar.name for bar in BARS if not bar.passes(bar.goal, bar.floor)] == []
 
 
@@ -110,7 +110,10 @@ def test_the_report_is_json_and_keeps_every_round() -> None:
 
 
 class _Steals:
-    """A system whose measurements lose these shares of the processors, in percent; each is one operation faster."""
+    """A fake system whose measurements have these percentages of CPU steal time.
+
+    Each measurement is one operation per second faster than the previous one.
+    """
 
     name: SystemName = "kvbus"
 
@@ -141,14 +144,14 @@ class _Steals:
     ("percents", "counts", "disturbed"),
     [((5,), 1, 0), ((6, 0), 2, 1), ((6, 20, 5), 3, 2), ((20, 6, 30), 2, 2)],
 )
-def test_what_the_host_disturbed_is_measured_again(percents: tuple[int, ...], counts: int, disturbed: int) -> None:
+def test_measurement_with_high_cpu_steal_is_repeated(percents: tuple[int, ...], counts: int, disturbed: int) -> None:
     system = _Steals(*percents)
     sample, repeated = least_disturbed(lambda: system.measure(OURS, 1.0), processor_time=system.processor_time)
     assert (sample.ops_per_second, repeated) == (counts, disturbed)
     assert system.measured == len(percents)
 
 
-def test_this_machine_tells_its_processor_time() -> None:
+def test_cpu_time_is_read_from_the_host() -> None:
     before = ProcessorTime.read()
     assert 0 <= before.stolen <= before.all
     assert before.stolen_percent_since(before) == 0.0

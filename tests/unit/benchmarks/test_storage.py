@@ -1,4 +1,4 @@
-"""The storage benchmark's arithmetic: what is written, ratios, verdicts, and the tables."""
+"""The storage benchmark: generated data, ratios, verdicts and tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def figures(*speeds: float, errors: int = 0) -> list[Figures]:
     return [Figures(speed, p50_us=1.0, p99_us=1e6 / speed, worst_us=1e7 / speed, errors=errors) for speed in speeds]
 
 
-def test_keys_are_engine_keys_that_differ_and_come_again_in_the_next_run() -> None:
+def test_keys_are_unique_reproducible_engine_keys() -> None:
     keys = stored_keys(1_000)
     assert {len(key) for key in keys} == {22}
     assert len(set(keys)) == 1_000
@@ -34,7 +34,7 @@ def test_keys_are_engine_keys_that_differ_and_come_again_in_the_next_run() -> No
     assert keys == stored_keys(1_000) != sorted(keys)
 
 
-def test_absent_keys_are_not_stored_and_lie_among_those_that_are() -> None:
+def test_absent_keys_share_prefixes_with_stored_keys() -> None:
     stored, absent = stored_keys(1_000), absent_keys(1_000)
     assert not set(stored) & set(absent)
     assert {key[:6] for key in stored} == {key[:6] for key in absent}
@@ -53,7 +53,7 @@ def test_user_bytes_are_keys_and_values() -> None:
     assert workload.user_bytes == sum(len(key) + 100 for key in stored_keys(10))
 
 
-def test_percentiles_are_those_of_the_sorted_batches() -> None:
+def test_percentiles_come_from_the_sorted_batch_latencies() -> None:
     found = Figures.of([float(number) for number in range(100, 0, -1)], keys=6_400, seconds=2.0)
     assert found == Figures(3_200.0, p50_us=51.0, p99_us=100.0, worst_us=100.0)
 
@@ -87,18 +87,18 @@ def test_wrong_answers_on_either_side_void_a_bar(broken: Cell) -> None:
     assert bar_row(BAR, results).verdict == "errors"
 
 
-def test_every_goal_lies_behind_its_floor() -> None:
+def test_every_goal_is_at_least_as_strict_as_its_floor() -> None:
     assert [bar.name for bar in BARS if not bar.passes(bar.goal, bar.floor)] == []
 
 
 @pytest.mark.parametrize("workloads", [FULL, QUICK])
-def test_every_bar_compares_what_is_measured(workloads: tuple[Workload, ...]) -> None:
+def test_every_bar_compares_measured_workloads(workloads: tuple[Workload, ...]) -> None:
     measured = [(workload.value_bytes, workload.synced) for workload in workloads]
     cells = [cell for bar in BARS for cell in (bar.ours, bar.theirs)]
     assert [cell for cell in cells if (cell.value_bytes, cell.synced) not in measured] == []
 
 
-def test_all_stores_share_the_first_rounds_and_what_bars_compare_shares_every_round() -> None:
+def test_first_rounds_run_all_stores_and_later_ones_only_compared_cells() -> None:
     def cells(number: int) -> set[tuple[str, int, bool]]:
         trials = trials_of(number, list(SYSTEMS.values()), FULL)
         return {(system.name, workload.value_bytes, workload.synced) for system, workload in trials}
@@ -113,13 +113,13 @@ def test_every_other_round_goes_backwards() -> None:
     assert trials_of(0, systems, FULL) == trials_of(1, systems, FULL)[::-1]
 
 
-def test_a_trials_result_survives_its_way_to_the_parent() -> None:
+def test_trial_result_round_trips_through_json() -> None:
     result = TrialResult({"get hit": Figures(1.5, errors=2)}, Amplification(None, 2.0, 1.1, 0.5))
     assert RESULT.validate_json(RESULT.dump_json(result)) == result
     assert json.loads(RESULT.dump_json(result))["amplification"]["written"] is None
 
 
-def test_a_store_is_quiet_once_it_has_been_so_for_a_while() -> None:
+def test_wait_until_quiet_needs_consecutive_quiet_polls() -> None:
     looks = [False, True, False, False, True, False, False, False]
     pauses: list[float] = []
     wait_until_quiet(lambda: looks.pop(0), quiet_seconds=0.05, pause=pauses.append)
@@ -127,13 +127,13 @@ def test_a_store_is_quiet_once_it_has_been_so_for_a_while() -> None:
     assert pauses == [0.02] * 8
 
 
-def test_a_missing_library_is_named_with_its_mend() -> None:
+def test_missing_library_is_reported_with_the_fix() -> None:
     reason = SYSTEMS["leveldb"].missing()
     assert reason is None or reason.startswith("plyvel is not installed: make bench-storage")
     assert SYSTEMS["lsm"].missing() is SYSTEMS["sqlite"].missing() is None
 
 
-def test_tables_show_what_was_measured_and_no_more() -> None:
+def test_tables_show_only_measured_results() -> None:
     run = Run()
     hit = Cell("lsm", "get hit", 100, True)
     run.figures = {OURS: figures(1_000, 3_000, 2_000), hit: figures(70_000, errors=4)}

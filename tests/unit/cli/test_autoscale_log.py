@@ -1,4 +1,4 @@
-"""The log of ``kvbus autoscale`` on a disk that is full."""
+"""The log of ``kvbus autoscale`` on a full disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from kvbus.cli.cluster.autoscale import write_line
 
 
-def test_a_log_that_cannot_be_written_ends_no_controller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_log_does_not_stop_the_controller(monkeypatch: pytest.MonkeyPatch) -> None:
     full = os.fdopen(os.open("/dev/full", os.O_WRONLY), "w", encoding="utf-8")
     monkeypatch.setattr(sys, "stdout", full)
     try:

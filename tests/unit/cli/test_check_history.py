@@ -1,4 +1,4 @@
-"""``kvbus check-history``: its exit codes, its JSON and what it refuses."""
+"""``kvbus check-history``: exit codes, JSON output and invalid input."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_exit_code_says_whether_the_history_passes(history: History, model: 
     assert as_json(history, "--model", model)["passes"] is (code == 0)
 
 
-def test_falling_revisions_alone_fail_a_history_that_cannot_be_decided() -> None:
+def test_undecided_history_fails_even_if_revisions_grow() -> None:
     busy = legal_history(Load(operations=20, values=2, kinds=("put", "get"), unknown=0), seed=1)
     assert check(busy, "--model", "register").exit_code == 0
     told = as_json(busy, "--model", "register", "--budget", "1")
@@ -62,7 +62,7 @@ def test_falling_revisions_alone_fail_a_history_that_cannot_be_decided() -> None
     assert check(busy, "--model", "register", "--budget", "1").exit_code == 1
 
 
-def test_availability_is_for_information() -> None:
+def test_availability_does_not_affect_the_result() -> None:
     history = drawn_history("  1 put a@1      [--]\n  2 get a@1           [--]\n  3 get a            [--?")
     told = as_json(history, "--model", "register")
     assert told["passes"] is True
@@ -74,7 +74,7 @@ def test_availability_is_for_information() -> None:
     assert "(fails)" in check(history, "--model", "register").stdout
 
 
-def test_the_json_has_the_pages_fields() -> None:
+def test_json_has_the_documented_fields() -> None:
     told = as_json(History(KEPT.operations, {"seed": 7}), "--model", "set")
     assert list(told) == ["model", "header", "operations", "keys", "not_judged", "passes", "verdicts"]
     assert (told["model"], told["header"], told["operations"], told["keys"]) == ("set", {"seed": 7}, 3, 1)
@@ -83,12 +83,12 @@ def test_the_json_has_the_pages_fields() -> None:
     assert [verdict["checker"] for verdict in told["verdicts"]] == ["lost writes", "convergence", "availability"]
 
 
-def test_what_there_is_nothing_to_judge_by_does_not_decide() -> None:
+def test_checker_without_applicable_operations_does_not_decide() -> None:
     told = as_json(STALE, "--model", "register")
     assert [(v["ok"], v["decides"]) for v in told["verdicts"][:2]] == [(False, True), (None, False)]
 
 
-def test_a_failure_is_told_in_full_below_the_table() -> None:
+def test_failure_is_printed_in_full_below_the_table() -> None:
     shown = check(STALE, "--model", "register").stdout
     assert '\nlinearizable: key "k": linearizable until 20 s; does not fit: client 2 get found nothing' in shown
     assert shown.endswith("\nthe history does not pass: linearizable\n")
@@ -103,14 +103,14 @@ def test_a_failure_is_told_in_full_below_the_table() -> None:
         (_TEXT, "standard input: none of its operations is one of put, get, delete, cas; try --model set"),
     ],
 )
-def test_what_is_no_history_of_the_model_ends_with_2(text: str, told: str) -> None:
+def test_invalid_history_exits_with_status_2(text: str, told: str) -> None:
     done = check(text, "--model", "register")
     assert (done.exit_code, done.stdout) == (2, "")
     assert done.stderr.startswith(f"kvbus: {told}")
     assert as_json(text, "--model", "register")["error"]["message"].startswith(told)
 
 
-def test_a_file_that_cannot_be_read_ends_with_2(tmp_path: Path) -> None:
+def test_unreadable_file_exits_with_status_2(tmp_path: Path) -> None:
     missing = str(tmp_path / "missing.jsonl")
     done = CliRunner().invoke(app, ["check-history", missing, "--model", "set"])
     assert done.exit_code == 2
@@ -118,11 +118,11 @@ def test_a_file_that_cannot_be_read_ends_with_2(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("arguments", [[], ["--model", "queue"], ["--model", "set", "--budget", "0"]])
-def test_wrong_usage_ends_with_2(arguments: list[str]) -> None:
+def test_usage_error_exits_with_status_2(arguments: list[str]) -> None:
     assert check(KEPT, *arguments).exit_code == 2
 
 
-def test_the_help_names_the_budget_that_is_the_default() -> None:
+def test_help_shows_the_default_budget() -> None:
     text = " ".join(CliRunner().invoke(app, ["check-history", "--help"], env={"COLUMNS": "200"}).stdout.split())
     assert f"{DEFAULT_BUDGET:,} if not given" in text
 
@@ -131,7 +131,7 @@ def test_the_other_commands_do_not_load_the_checkers() -> None:
     assert [name for name in run_python("import kvbus.cli.main")[1] if name.startswith("kvbus.testing")] == []
 
 
-def test_the_checkers_load_nothing_of_the_store() -> None:
+def test_checkers_do_not_import_the_store() -> None:
     _, modules = run_python("import kvbus.testing")
     ours = [name for name in modules if name.split(".")[0].startswith("kvbus")]
     assert [name for name in ours if not name.startswith("kvbus.testing")] == [

@@ -1,4 +1,4 @@
-"""The list of commands, their help, and the errors that no command has taken itself."""
+"""The list of commands, their help, and the top-level error handler."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvbus.security.new_keys import add_client, make_cluster
 
 
 def shown(*arguments: str) -> str:
-    """Return what a command prints, on one line and without frames."""
+    """Return a command's output on one line, without box-drawing characters."""
     return " ".join(re.sub("[│╭╮╰╯─]", " ", CliRunner().invoke(app, arguments).output).split())
 
 
@@ -37,7 +37,7 @@ def shown(*arguments: str) -> str:
         ("up", "cluster up"),
     ],
 )
-def test_a_command_of_another_system_is_answered_with_the_one_that_does_it_here(typed: str, meant: str) -> None:
+def test_command_from_another_system_suggests_the_kvbus_equivalent(typed: str, meant: str) -> None:
     assert f"No such command '{typed}'. Did you mean '{meant}'?" in shown(typed, "a")
 
 
@@ -47,13 +47,13 @@ def test_help_shows_the_defaults() -> None:
 
 
 def commands(group: Any, *before: str) -> Iterator[list[str]]:
-    """Give the words of every command under ``group``, and of those that have commands themselves."""
+    """Yield the words of every command and command group under ``group``."""
     yield [*before]
     for name, command in getattr(group, "commands", {}).items():
         yield from commands(command, *before, name)
 
 
-def test_help_names_no_types_of_python_and_fits_80_columns(
+def test_help_shows_no_python_types_and_fits_80_columns(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -68,7 +68,7 @@ def test_help_names_no_types_of_python_and_fits_80_columns(
         assert [line for line in told.splitlines() if len(line) > 80 or line.endswith("…")] == [], words
 
 
-def test_a_paragraph_of_help_breaks_only_where_the_line_is_full() -> None:
+def test_help_paragraphs_wrap_at_the_terminal_width() -> None:
     told = CliRunner().invoke(app, ["cluster", "up", "--help"], env={"COLUMNS": "200"}).output
     assert "starts that one again, with its data and, where no option says otherwise, its settings." in told
 
@@ -98,7 +98,7 @@ def test_each_error_is_one_line(error: Exception, line: str, capsys: pytest.Capt
     assert told.count("\n") == 1
 
 
-def test_ctrl_c_ends_a_command_without_a_word(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_exits_silently(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="130"), one_line_for_each_error():
         raise KeyboardInterrupt
     assert capsys.readouterr() == ("", "")
@@ -113,7 +113,7 @@ def test_ctrl_c_ends_a_command_without_a_word(capsys: pytest.CaptureFixture[str]
         (["shop", "--drop-old", "--ks", "cart"], "shop keeps its role and keyspaces"),
     ],
 )
-def test_keygen_refuses_a_role_where_it_would_give_none(arguments: list[str], told: str, tmp_path: Path) -> None:
+def test_keygen_rejects_a_role_that_it_would_ignore(arguments: list[str], told: str, tmp_path: Path) -> None:
     make_cluster(tmp_path)
     add_client(tmp_path, "shop", "write", [])
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}

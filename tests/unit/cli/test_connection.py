@@ -1,4 +1,4 @@
-"""Whom a command talks to: whether somebody listens is told soon, and nobody else than the node that is meant."""
+"""Commands quickly detect whether a node is listening, and only talk to the intended node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.fake_node import FakeNode, FakeStore
 from tests.live.ports import free_base_port
 
 
-def test_a_listener_is_told_from_a_closed_port() -> None:
+def test_listener_is_distinguished_from_a_closed_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         assert (connection.listens(address), connection.is_refused(address)) == (True, False)
@@ -24,7 +24,7 @@ def test_a_listener_is_told_from_a_closed_port() -> None:
     assert (connection.listens(address), connection.is_refused(address)) == (False, True)
 
 
-def test_a_name_that_no_server_answers_for_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_dns_lookup_does_not_block(monkeypatch: pytest.MonkeyPatch) -> None:
     answered = Event()
 
     def look_up(*_: object) -> None:
@@ -38,7 +38,7 @@ def test_a_name_that_no_server_answers_for_holds_up_nobody(monkeypatch: pytest.M
     answered.set()
 
 
-def test_a_command_for_a_local_cluster_writes_nothing_into_another_one_at_its_port(tmp_path: Path) -> None:
+def test_command_does_not_write_to_a_foreign_cluster_on_its_port(tmp_path: Path) -> None:
     store = FakeStore()
     with FakeNode(store, cluster="mine") as stranger:
         port = int(stranger.address.rpartition(":")[2])
@@ -55,7 +55,7 @@ def test_a_command_for_a_local_cluster_writes_nothing_into_another_one_at_its_po
     assert store.writes == 0
 
 
-def test_a_node_that_tells_no_address_is_shown_at_the_one_that_was_reached() -> None:
+def test_node_without_an_advertised_address_shows_the_one_used() -> None:
     entry = {"name": "n1", "dc": "d", "rack": "r", "weight": 1.0, "status": "up"}
     for told in (None, "tcp://0.0.0.0:7400"):
         (view,) = connection.node_views({"nodes": [{**entry, "client": told}]}, "tcp://db:7400")

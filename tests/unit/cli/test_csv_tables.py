@@ -1,4 +1,4 @@
-"""Tables that people bring: their own column names, numbers and encodings; and the table that ``kvbus dump`` writes."""
+"""CSV input with custom column names, number formats and encodings, and the CSV output of ``kvbus dump``."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def test_a_column_is_never_guessed(columns: Columns, reason: str) -> None:
         read(ITEMS.lstrip(), columns)
 
 
-def test_two_columns_of_one_name_are_refused() -> None:
+def test_duplicate_column_names_are_rejected() -> None:
     with pytest.raises(ConfigError, match="two columns for the value"):
         read("key,value,Value\na,1,2\n")
 
 
-def test_a_text_in_another_encoding_is_read_when_that_is_named() -> None:
+def test_explicit_encoding_is_used() -> None:
     for encoding in ("windows-1252", "macintosh", "utf-8"):
         found = read(ITEMS.encode(encoding), Columns("SKU", "Name", True), encoding)
         assert pairs(found) == {"0017": "Öl", "0018": "Tee"}
@@ -72,7 +72,7 @@ def test_a_first_line_may_be_long() -> None:
 
 
 @pytest.mark.parametrize("key", ["1.23E+15", "1,23E+15", "9E+20"])
-def test_a_key_that_a_spreadsheet_has_shortened_is_refused(key: str) -> None:
+def test_key_in_spreadsheet_scientific_notation_is_rejected(key: str) -> None:
     [(line, problem)] = read(f"key;value\n{key};x\n")
     assert isinstance(problem, BadRecord)
     assert (line, "a spreadsheet has shortened" in str(problem)) == (2, True)
@@ -85,18 +85,18 @@ def test_a_key_that_a_spreadsheet_has_shortened_is_refused(key: str) -> None:
         *("1,234,567.00", "1.234.567,00", "1234567,0", "12,34,567", " 1234567 "),
     ],
 )
-def test_a_number_is_read_as_its_country_writes_it(text: str) -> None:
+def test_localised_number_formats_are_parsed(text: str) -> None:
     assert float(plain_number(text)) == 1_234_567
 
 
 @pytest.mark.parametrize("text", ["60.000", "60,000", "1.234", "123,456"])
-def test_a_number_that_may_be_two_is_refused(text: str) -> None:
+def test_ambiguous_number_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=f"{text} may be .* or .*; write it without"):
         plain_number(text)
 
 
 @pytest.mark.parametrize("text", ["1,23,4", "1.2.3", "12.34,56,78", "x", "1,234.567,8", ""])
-def test_what_is_no_number_stays_as_it_is(text: str) -> None:
+def test_non_numeric_text_is_unchanged(text: str) -> None:
     assert plain_number(text) == text
 
 
@@ -105,7 +105,7 @@ keys = st.binary(min_size=1) | st.text(min_size=1).map(str.encode)
 
 
 @given(st.lists(st.builds(Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1))))
-def test_a_table_of_records_is_read_as_it_was(records: list[Record]) -> None:
+def test_records_round_trip_through_csv(records: list[Record]) -> None:
     columns = (KEYSPACE, *FIELDS)
     table = ",".join(columns) + "\n" + table_rows(columns, records)
     assert [entry for _, entry in read(table)] == records
@@ -119,7 +119,7 @@ def test_a_text_that_a_spreadsheet_would_change_is_written_as_base64(text: str) 
         assert [entry for _, entry in read(f"{','.join(FIELDS)}\n{row}")] == [record]
 
 
-def test_a_table_that_ends_within_quotes_says_where_they_began() -> None:
+def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
     whole, (line, problem) = read('key,value\na,1\nb,"2\nc,3\n')
     assert whole == (2, Record(b"a", (Version(b"1", None),)))
     assert (line, str(problem)) == (3, "a quote is opened here and never closed; close it, or get the whole file")

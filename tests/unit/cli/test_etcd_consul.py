@@ -1,4 +1,4 @@
-"""What ``kvbus load`` makes of the exports of etcd and Consul."""
+"""``kvbus load`` with exports from etcd and Consul."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_an_export_of_etcd_is_loaded(indent: int | None) -> None:
     assert read(json.dumps({"header": HEADER})) == ([], [])
 
 
-def test_what_an_export_of_etcd_lacks_is_told() -> None:
+def test_incomplete_etcd_export_is_reported() -> None:
     found, _ = read(json.dumps({"header": HEADER, "kvs": [CART], "more": True, "count": 9}))
     assert found[0] == STORED[0]
     assert "etcd had 9 keys, and 1 are here" in str(found[1])

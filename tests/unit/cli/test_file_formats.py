@@ -1,4 +1,4 @@
-"""What ``kvbus load`` makes of the files that people have: their forms, encodings and mistakes."""
+"""The input files of ``kvbus load``: formats, encodings and errors."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def read(content: bytes) -> tuple[list[tuple[str, str, int | None]], dict[int, s
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_a_files_form_does_not_matter(text: str, encoding: str) -> None:
+def test_all_formats_and_encodings_give_the_same_records(text: str, encoding: str) -> None:
     for ends in ("\n", "\r\n"):
         content = text.replace("\n", ends).encode(encoding)
         assert read(content) == read(gzip.compress(content)) == ([PEAR, PLUM], {})
@@ -56,7 +56,7 @@ def test_an_object_holds_a_value_for_each_key() -> None:
         assert read(text) == ([("a", "1", None), ("b", '{"c":2.0}', None)], {})
 
 
-def test_an_object_of_keys_is_the_whole_file() -> None:
+def test_key_value_object_must_be_the_whole_file() -> None:
     objects = '{\n  "name": "pear",\n  "price": 2\n}\n'
     assert read(objects.encode())[0] == [("name", "pear", None), ("price", "2", None)]
     with pytest.raises(ConfigError, match="line 1 begins an object that is no record, and more follows"):
@@ -68,7 +68,7 @@ def test_an_object_of_keys_is_the_whole_file() -> None:
     )
 
 
-def test_an_object_that_may_be_a_record_or_hold_keys_is_named_as_that() -> None:
+def test_ambiguous_json_object_is_reported() -> None:
     found, problems = read(b'{\n  "colour": "red",\n  "value": "1"\n}\n')
     assert (found, list(problems)) == ([], [1])
     assert "'value' may be a key or the field of a record, which has no field 'colour'" in problems[1]
@@ -86,7 +86,7 @@ def test_an_object_that_may_be_a_record_or_hold_keys_is_named_as_that() -> None:
         ("9" * 5000, "9" * 5000),
     ],
 )
-def test_a_value_is_text_or_compact_json_with_the_files_numbers(value: str, stored: str) -> None:
+def test_value_is_text_or_compact_json_with_numbers_preserved(value: str, stored: str) -> None:
     assert read(f'{{"key": "k", "value": {value}}}\n'.encode()) == ([("k", stored, None)], {})
 
 
@@ -100,7 +100,7 @@ def test_siblings_and_bytes_have_fields_of_their_own() -> None:
     st.binary(min_size=1) | st.text(min_size=1).map(str.encode),
     st.lists(st.tuples(st.binary() | st.text().map(str.encode), st.none() | st.integers(1, 1 << 46)), min_size=1),
 )
-def test_what_dump_writes_is_read_as_it_was(key: bytes, versions: list[tuple[bytes, int | None]]) -> None:
+def test_dump_output_round_trips(key: bytes, versions: list[tuple[bytes, int | None]]) -> None:
     record = Record(key, tuple(Version(*each) for each in versions))
     line = record_line(record)
     assert line.count(b"\n") == 1
@@ -141,11 +141,11 @@ def test_a_bad_line_is_named_and_all_others_are_read(line: str, reason: str) -> 
     assert not problems
 
 
-def test_a_point_in_a_number_of_json_never_divides_thousands() -> None:
+def test_point_in_a_json_number_is_never_a_thousands_separator() -> None:
     assert read(b'{"key": "k", "value": "x", "ttl_ms": 60.000}') == ([("k", "x", 60)], {})
 
 
-def test_another_encoding_is_named_as_that() -> None:
+def test_wrong_encoding_is_reported_with_a_suggestion() -> None:
     for text in ('{"key": "a", "value": "1"}\n{"key": "b", "value": "é"}\n', "key,value\na,1\nb,é\n"):
         number = text.count("\n")
         assert read(text.encode("latin-1")) == (
@@ -165,7 +165,7 @@ def test_a_bad_row_of_a_table_is_named_by_its_line() -> None:
     assert "'3' stands under no column" in problems[5]
 
 
-def test_a_file_that_was_cut_off_is_named_as_that() -> None:
+def test_truncated_file_is_reported() -> None:
     found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "value": "2"}\n')
     assert (len(found), problems) == (2, {2: "the array has no end; the file may have been cut off"})
     found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "va')
@@ -185,6 +185,6 @@ def test_a_file_that_was_cut_off_is_named_as_that() -> None:
         (b"PK\x03\x04" + bytes(99), "save it as CSV"),
     ],
 )
-def test_a_file_in_no_known_form_is_refused_as_a_whole(content: bytes, reason: str) -> None:
+def test_file_in_an_unknown_format_is_rejected_entirely(content: bytes, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         read(content)

@@ -1,4 +1,4 @@
-"""What members say of each other, put together: who is away, which keys are refused, which copies are missing."""
+"""Findings combined from all members' reports: down nodes, unavailable keys and missing replicas."""
 
 from __future__ import annotations
 
@@ -39,33 +39,33 @@ def account(
 
 
 def told(keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: Account) -> list[str]:
-    """Return what is found wrong; members without an account do not answer."""
+    """Return the messages of the findings. Members without an account count as not responding."""
     given = {str(each.hello["node"]): each for each in accounts}
     all_accounts = {name: given.get(name, Account()) for name in NAMES}
     found = Survey("n1", {"keyspaces": keyspaces}, accounts[0].topology, members, all_accounts)
     return [each.message for each in findings(found)]
 
 
-def test_the_state_of_a_member_is_what_most_say() -> None:
+def test_member_state_is_the_majority_view() -> None:
     lone = [view("n1"), view("n2", "suspect", ("n1",)), view("n3", "suspect", ("n1",))]
     others = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     for views in ([lone, others, others], [others, lone, others], [others, others, lone]):
         assert agreed(lone, views) == others
 
 
-def test_both_halves_of_a_split_cluster_are_up_and_lack_links() -> None:
+def test_both_sides_of_a_network_partition_are_up_with_lost_links() -> None:
     east = [view("n1"), view("n2", "down", link="down"), view("n3", "down")]
     west = [view("n1", "down", link="down"), view("n2"), view("n3", "down")]
     assert [node.status for node in agreed(east, [east, west])] == ["up", "up", "down"]
     assert lost_links({"n1": east, "n2": west}) == {"n1": ["n2"]}
 
 
-def test_a_member_that_few_know_of_has_the_state_that_they_say() -> None:
+def test_member_known_to_few_nodes_has_the_state_that_they_report() -> None:
     newest = [view("n1"), view("n2"), view("n3", "down", ("n1", "n2"))]
     assert agreed(newest, [newest[:2], newest[:2], newest]) == newest
 
 
-def test_a_lost_link_is_told_once_at_the_node_that_lacks_the_most() -> None:
+def test_lost_link_is_reported_once_at_the_most_affected_node() -> None:
     n2_and_n3 = [view("n1", link="down"), view("n2"), view("n3")]
     assert lost_links({"n1": [view("n1"), view("n2"), view("n3")], "n2": n2_and_n3, "n3": n2_and_n3}) == {
         "n1": ["n2", "n3"]
@@ -77,7 +77,7 @@ def test_a_healthy_cluster_has_no_findings() -> None:
     assert told(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
 
 
-def test_a_node_that_is_cut_off_speaks_for_nobody_else() -> None:
+def test_isolated_nodes_view_does_not_affect_other_members() -> None:
     members = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     accounts = [account("n1", ("n1",), (None, None)), account("n2", ("n2", "n3")), account("n3", ("n2", "n3"))]
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
@@ -87,7 +87,7 @@ def test_a_node_that_is_cut_off_speaks_for_nobody_else() -> None:
     ]
 
 
-def test_partitions_without_a_leader_are_refused_keys() -> None:
+def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
     members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3")]
     assert told({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
         "n2 is suspect: it does not answer, and n1 cannot hear it",
@@ -96,7 +96,7 @@ def test_partitions_without_a_leader_are_refused_keys() -> None:
     ]
 
 
-def test_missing_copies_are_named_by_who_lacks_them() -> None:
+def test_missing_replicas_are_reported_by_the_node_that_lacks_them() -> None:
     keeper = account("n1", stats={"ap_pending_hints_for_n3": 1200})
     filled = replace(account("n2"), stats={"ap_filling": 1})
     assert told({"default": AP}, [view(name) for name in NAMES], keeper, filled, account("n3")) == [
@@ -111,11 +111,11 @@ def test_missing_copies_are_named_by_who_lacks_them() -> None:
         ((0.0, 0.5, -0.5), {}),
         ((0.0, 3600.0, 0.0), {"n2": 3600.0}),
         ((-3600.0, 0.0), {"n1": -3600.0}),
-        # It is the clock of the machine that asks.
+        # The wrong clock is that of the machine that runs the command.
         ((60.0, 60.0, 60.0), {}),
     ],
 )
-def test_a_clock_is_wrong_that_differs_from_most(ahead: tuple[float, ...], wrong: dict[str, float]) -> None:
+def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ...], wrong: dict[str, float]) -> None:
     accounts = {name: replace(account(name), clock_ahead=each) for name, each in zip(NAMES, ahead, strict=False)}
     assert wrong_clocks(accounts) == wrong
 
@@ -135,6 +135,6 @@ def test_a_clock_is_wrong_that_differs_from_most(ahead: tuple[float, ...], wrong
         ("one", "all", {"a": 3, "b": 3}, "the last write"),
     ],
 )
-def test_r_and_w_in_words(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
+def test_read_guarantee_is_described_from_r_and_w(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
     nodes = [{"dc": dc} for dc, count in by_dc.items() for _ in range(count)]
     assert seen_by_reads({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees

@@ -1,4 +1,4 @@
-"""``kvbus init``: configurations that nodes take, keys that are the newest, a unit that systemd reads."""
+"""``kvbus init`` generates valid node configurations, up-to-date credentials and a valid systemd unit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ THREE = "n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3"
 
 
 def init(folder: Path, members: str, *more: str) -> str:
-    """Run the command; return what it printed, a failure's one line too."""
+    """Run the command and return its output, including any error message."""
     done = CliRunner().invoke(app, ["init", "--members", members, "--dir", str(folder), *more])
     assert done.exit_code == (1 if done.output.startswith("kvbus: ") else 0)
     return done.output
@@ -35,7 +35,7 @@ def files(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_each_machine_gets_its_own_configuration_and_all_the_same_members_and_keys(tmp_path: Path) -> None:
+def test_each_machine_has_its_own_config_with_shared_members_and_keys(tmp_path: Path) -> None:
     told = init(tmp_path / "prod", THREE)
     found = [config(tmp_path / "prod", name) for name in ("n1", "n2", "n3")]
     assert [each.listen.client for each in found] == [f"tcp://10.0.0.{number}:7400" for number in (1, 2, 3)]
@@ -48,13 +48,13 @@ def test_each_machine_gets_its_own_configuration_and_all_the_same_members_and_ke
         assert f"scp {tmp_path}/prod/n{number}/* root@10.0.0.{number}:/etc/kvbus/\n" in told
 
 
-def test_clients_that_come_later_are_in_each_machines_folder(tmp_path: Path) -> None:
+def test_clients_added_later_appear_in_each_machines_folder(tmp_path: Path) -> None:
     init(tmp_path / "prod", THREE)
     add_client(tmp_path / "prod" / "keys", "shop", "write", ())
     assert {grant.name for grant in client_grants(tmp_path / "prod" / "n2").values()} == {"admin", "shop"}
 
 
-def test_names_and_ipv6_addresses_are_listened_at_as_zeromq_can(tmp_path: Path) -> None:
+def test_host_names_and_ipv6_get_listen_addresses_that_zeromq_accepts(tmp_path: Path) -> None:
     init(tmp_path / "prod", " n1 = db1.example.com, n2=[fd00::2] ,n3=FD00::3,", "--insecure")
     first, second, third = (config(tmp_path / "prod", name) for name in ("n1", "n2", "n3"))
     assert (first.listen.client, first.listen.http) == ("tcp://0.0.0.0:7400", "0.0.0.0:7403")
@@ -64,7 +64,7 @@ def test_names_and_ipv6_addresses_are_listened_at_as_zeromq_can(tmp_path: Path) 
     assert not (tmp_path / "prod" / "keys").exists()
 
 
-def test_data_centres_have_up_to_three_copies_each(tmp_path: Path) -> None:
+def test_data_centres_have_up_to_three_replicas_each(tmp_path: Path) -> None:
     places = ["east"] * 4 + ["west"] * 2
     init(tmp_path / "prod", ",".join(f"n{number}@{dc}=10.0.0.{number}" for number, dc in enumerate(places, 1)))
     found = config(tmp_path / "prod", "n1")
@@ -73,7 +73,7 @@ def test_data_centres_have_up_to_three_copies_each(tmp_path: Path) -> None:
     assert found.raft_groups == 16
 
 
-def test_machines_that_come_later_join_with_the_others_settings(tmp_path: Path) -> None:
+def test_machines_added_later_join_with_the_existing_settings(tmp_path: Path) -> None:
     folder = tmp_path / "prod"
     init(folder, "n1@east=10.0.0.1,n2@east=10.0.0.2,n3@east=10.0.0.3")
     for name in ("n1", "n2", "n3"):
@@ -95,7 +95,7 @@ def test_machines_that_come_later_join_with_the_others_settings(tmp_path: Path) 
     assert files(folder) == before
 
 
-def test_machines_that_are_replaced_one_after_the_other_join_those_that_are_there(tmp_path: Path) -> None:
+def test_machines_replaced_in_turn_join_the_current_members(tmp_path: Path) -> None:
     init(tmp_path, THREE)
     for name, host in (("n3", "db3"), ("n2", "10.0.0.12"), ("n1", "10.0.0.11")):
         rmtree(tmp_path / name)
@@ -104,7 +104,7 @@ def test_machines_that_are_replaced_one_after_the_other_join_those_that_are_ther
     assert set(config(tmp_path, "n1").join) == {"tcp://10.0.0.12:7400", "tcp://db3:7400"}
 
 
-def test_an_address_goes_to_a_new_member_once_the_folder_of_the_old_one_is_gone(tmp_path: Path) -> None:
+def test_address_is_reusable_once_the_old_members_folder_is_removed(tmp_path: Path) -> None:
     init(tmp_path, THREE)
     before = files(tmp_path)
     assert f"{tmp_path / 'n1'} is there already; move it away" in init(tmp_path, THREE)
@@ -158,7 +158,7 @@ def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path) -> None:
     init(tmp_path / "prod", "n1=10.0.0.1")
     unit = (tmp_path / "prod" / "n1" / "kvbus.service").read_text(encoding="utf-8")
     assert "ExecStart=/opt/kvbus/bin/kvbus node" in unit
-    # It wants the program to be there.
+    # systemd-analyze requires the executable to exist.
     (tmp_path / "kvbus.service").write_text(unit.replace("/opt/kvbus/bin/kvbus", "/bin/true"), encoding="utf-8")
     done = subprocess.run(
         [analyze, "verify", str(tmp_path / "kvbus.service")], capture_output=True, text=True, check=False

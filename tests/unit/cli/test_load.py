@@ -1,4 +1,4 @@
-"""What ``kvbus load`` does with the records that a cluster does not store at once."""
+"""How ``kvbus load`` handles records that the cluster does not store at the first attempt."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def record(key: str, *values: str) -> Record:
     return Record(key.encode(), tuple(Version(value.encode(), None) for value in values))
 
 
-def test_a_load_stops_where_no_node_answers() -> None:
+def test_load_stops_when_no_node_responds() -> None:
     tally = Tally()
     answers: dict[bytes, Outcome] = {b"a": STORED, b"b": UNREACHABLE, b"c": STORED, b"d": UNREACHABLE, b"e": TIMEOUT}
     loading = store(lambda operation: answers[operation.key or b""], tally, [])
@@ -49,7 +49,7 @@ def test_a_load_stops_where_no_node_answers() -> None:
     assert len(tally.problems) == 1
 
 
-def test_a_record_whose_outcome_is_unknown_is_stored_again_before_the_keys_next_one() -> None:
+def test_unknown_outcome_is_retried_before_the_keys_next_record() -> None:
     tally, written, pauses = Tally(), list[bytes | None](), list[float]()
 
     def answer(operation: Operation) -> Outcome:
@@ -61,7 +61,7 @@ def test_a_record_whose_outcome_is_unknown_is_stored_again_before_the_keys_next_
     assert (tally.loaded, tally.problems, len(pauses)) == (2, [], 2)
 
 
-def test_a_sibling_is_not_stored_beside_itself() -> None:
+def test_sibling_with_an_unknown_outcome_is_not_retried() -> None:
     tally, written = Tally(), list[bytes | None]()
 
     def answer(operation: Operation) -> Outcome:

@@ -1,4 +1,4 @@
-"""Orders to flush and to compact: what a node begins, what it answers, and when the command calls it done."""
+"""Flush and compact requests: the work that a node starts, its reply, and how the command detects completion."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def node(engine: Engine) -> Node:
 
 
 def asked(machine: Node, op: str) -> dict[str, int]:
-    """Ask for an operation; return the stats in the reply."""
+    """Send the request and return the stats in the reply."""
     tick, out = Tick(1.0, 1000), Effects()
     tick.node_requests = [NodeRequest(Call(ClientOrigin(b"c", False), 1, op, op, 1, False), {"op": op})]
     machine.step(tick, out)
@@ -52,7 +52,7 @@ def asked(machine: Node, op: str) -> dict[str, int]:
     return cast("dict[str, int]", cast("Any", call.fields)["stats"])
 
 
-def test_a_flush_is_begun_at_once_and_answered_with_the_stats_before_it() -> None:
+def test_flush_starts_at_once_and_returns_the_earlier_stats() -> None:
     worker = HandWorker()
     engine = open_lsm(MemoryDisk(), SMALL, worker)
     machine = node(engine)
@@ -68,7 +68,7 @@ def test_a_flush_is_begun_at_once_and_answered_with_the_stats_before_it() -> Non
     assert now["engine_tables"] == 1
 
 
-def test_a_flush_is_done_although_later_writes_wait_in_memory_again() -> None:
+def test_flush_completes_despite_later_frozen_memtables() -> None:
     worker = HandWorker()
     engine = open_lsm(MemoryDisk(), SMALL, worker)
     machine = node(engine)
@@ -84,7 +84,7 @@ def test_a_flush_is_done_although_later_writes_wait_in_memory_again() -> None:
     assert is_flushed(before, now)
 
 
-def test_a_compaction_is_done_when_no_piece_of_it_is_left() -> None:
+def test_compaction_completes_when_no_work_remains() -> None:
     worker = HandWorker()
     engine = open_lsm(MemoryDisk(), SMALL, worker, clock=Clock())
     machine = node(engine)

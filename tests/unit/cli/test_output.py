@@ -1,4 +1,4 @@
-"""What the command line prints, apart from any cluster: cells, pictures, exit codes."""
+"""Command-line output that needs no cluster: table cells, diagrams and exit codes."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ def test_a_failure_is_one_object_on_standard_output(capsys: pytest.CaptureFixtur
     }
 
 
-def test_the_systems_own_failures_have_no_traceback(capsys: pytest.CaptureFixture[str]) -> None:
+def test_os_errors_have_no_traceback(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(typer.Exit) as left, failures_shown(Output.TABLE):
         raise PermissionError(13, "Permission denied", "/var/lib/kvbus")
     assert left.value.exit_code == 1
     assert capsys.readouterr().err == "kvbus: /var/lib/kvbus: Permission denied; fix that first\n"
 
 
-def test_bytes_that_are_no_utf8_are_base64_in_json() -> None:
+def test_non_utf8_bytes_are_base64_in_json() -> None:
     assert shown("é".encode()) == "é"
     assert shown(b"a\xff") == {"b64": "Yf8="}
 
@@ -78,7 +78,7 @@ def _drawn(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], 
     return capsys.readouterr().out.rstrip("\n").split("\n")
 
 
-def test_only_wide_columns_are_cut_and_the_table_fits(
+def test_only_wide_columns_are_truncated_and_the_table_fits(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lines = _drawn(monkeypatch, capsys, 40)
@@ -87,7 +87,7 @@ def test_only_wide_columns_are_cut_and_the_table_fits(
     assert re.fullmatch(r"longer +\[bold\]x +3", lines[3])
 
 
-def test_who_sees_a_cut_value_is_told_how_to_see_it_whole(
+def test_truncated_value_prints_a_hint_to_use_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "40")
@@ -97,18 +97,18 @@ def test_who_sees_a_cut_value_is_told_how_to_see_it_whole(
     assert not capsys.readouterr().err
 
 
-def test_nothing_is_cut_where_there_is_room(
+def test_nothing_is_truncated_if_the_table_fits(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert "v" * 100 in _drawn(monkeypatch, capsys, 160)[2]
 
 
-def test_a_clock_reads_as_in_the_paper() -> None:
+def test_vector_clock_uses_the_dynamo_papers_notation() -> None:
     assert clock_text([("n1", 2), ("n2", 1)]) == "D([n1, 2], [n2, 1])"
     assert clock_text([]) == "D()"
 
 
-def test_the_ring_is_read_downwards_in_as_many_columns_as_fit() -> None:
+def test_ring_is_listed_column_by_column_in_as_many_columns_as_fit() -> None:
     owners = [["n1", "n2"], ["n2", "n10"], ["n1", "n2"]]
     assert ring_lines(owners, 30) == ["0: n1  n2    2: n1  n2", "1: n2  n10"]
     assert ring_lines(owners, 9) == ["0: n1  n2", "1: n2  n10", "2: n1  n2"]
@@ -175,13 +175,13 @@ def test_addresses_come_from_the_option_then_the_variable(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("word", [b"plain", b"two words", b"it's\t\\x", b"e\x1b[31mRED\nnl", b"\xff\xfe"])
-def test_a_word_for_a_shell_arrives_as_it_was_and_hides_nothing(word: bytes) -> None:
+def test_shell_word_is_printable_and_round_trips_through_bash(word: bytes) -> None:
     quoted = shell_word(os.fsdecode(word))
     assert quoted.isprintable()
     assert subprocess.run(["bash", "-c", f"printf %s {quoted}"], capture_output=True, check=True).stdout == word
 
 
-def test_nothing_that_says_where_is_a_usage_error_that_names_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cluster_location_error_names_both_options(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KVBUS_CONNECT", raising=False)
     monkeypatch.delenv("KVBUS_DIR", raising=False)
     with pytest.raises(typer.BadParameter, match=r"--dir .* --connect"):
@@ -194,7 +194,7 @@ def test_a_malformed_address_is_named(address: str) -> None:
         addresses(None, address)
 
 
-def test_what_the_output_has_no_letters_for_is_written_as_an_escape() -> None:
+def test_unencodable_characters_are_written_as_escapes() -> None:
     said = "from kvbus.cli.error_handling import open_closed_streams; open_closed_streams(); print('a – ü')"
     for encoding, written in (("ascii", b"a \\u2013 \\xfc\n"), ("utf-8", "a – ü\n".encode())):
         command = [sys.executable, "-c", said]

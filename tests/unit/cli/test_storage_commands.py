@@ -1,4 +1,4 @@
-"""``kvbus inspect`` and ``kvbus verify``: what they say, their exit codes, and that they change nothing."""
+"""``kvbus inspect`` and ``kvbus verify``: their output, their exit codes, and that they are read-only."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def lines(result: Result) -> list[str]:
     return [" ".join(line.split()) for line in result.stdout.splitlines()]
 
 
-def test_a_log_is_told_record_by_record(data_dir: Path) -> None:
+def test_log_is_listed_record_by_record(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / LOG)
     assert told.exit_code == 0
     said = lines(told)
@@ -65,7 +65,7 @@ def test_a_log_is_told_record_by_record(data_dir: Path) -> None:
     assert (dropped["kind"], dropped["holds"]) == ("DROP_RANGE", "00000001/2/key 003 up to 00000001/2/key 005")
 
 
-def test_a_blank_file_for_the_next_segment_is_no_damage(data_dir: Path) -> None:
+def test_blank_file_for_the_next_segment_is_not_corruption(data_dir: Path) -> None:
     blank = data_dir / "log-00000005"
     blank.write_bytes(bytes(4096))
     told = kvbus("inspect", blank)
@@ -79,7 +79,7 @@ def test_a_blank_file_for_the_next_segment_is_no_damage(data_dir: Path) -> None:
     assert kvbus("verify", data_dir).exit_code == 1
 
 
-def test_a_table_is_told_block_by_block(data_dir: Path) -> None:
+def test_table_is_listed_block_by_block(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / TABLE)
     said = lines(told)
     assert "entries 20" in said
@@ -96,7 +96,7 @@ def test_a_table_is_told_block_by_block(data_dir: Path) -> None:
     assert [row["bytes"] for row in keys["rows"]].count("removed") == 1
 
 
-def test_a_manifest_is_told_in_words_and_then_what_counts(data_dir: Path) -> None:
+def test_manifest_lists_its_edits_and_then_the_live_tables(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / MANIFEST)
     text = " ".join(told.stdout.split())
     assert "table 6 stands in level 0, run 7: 20 entries in 803 bytes, 00000001/2/key 020 to" in text
@@ -106,7 +106,7 @@ def test_a_manifest_is_told_in_words_and_then_what_counts(data_dir: Path) -> Non
     assert [(row["level"], row["run"], row["table"]) for row in tables["rows"]] == [(0, 7, 6), (1, 0, 5)]
 
 
-def test_several_files_are_told_one_after_the_other(data_dir: Path) -> None:
+def test_several_files_are_listed_in_order(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST)
     heads = [line for line in lines(told) if ", version 1, " in line]
     assert [head.partition(":")[0] for head in heads] == [TABLE, MANIFEST]
@@ -114,7 +114,7 @@ def test_several_files_are_told_one_after_the_other(data_dir: Path) -> None:
     assert kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST).exit_code == 1
 
 
-def test_the_limit_says_how_many_more_there_are(data_dir: Path) -> None:
+def test_limited_listing_shows_the_total_count(data_dir: Path) -> None:
     said = lines(kvbus("inspect", data_dir / LOG, "--limit", "2"))
     assert "records: the first 2 of 6, --limit shows more" in said
     assert not [line for line in said if line.startswith("157 ")]
@@ -133,7 +133,7 @@ def test_nothing_is_wider_than_the_terminal(data_dir: Path, name: str) -> None:
         assert max(map(len, told.stdout.splitlines())) <= 80
 
 
-def test_damage_in_a_file_hides_nothing_else(data_dir: Path) -> None:
+def test_corruption_does_not_hide_the_rest_of_a_file(data_dir: Path) -> None:
     flip(data_dir / LOG, 160)
     told = kvbus("inspect", data_dir / LOG)
     assert told.exit_code == 1
@@ -155,9 +155,7 @@ def test_damage_in_a_file_hides_nothing_else(data_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [LOG, MANIFEST, TABLE])
-def test_a_file_is_known_by_its_name_where_its_magic_is_damaged_and_the_other_way_round(
-    data_dir: Path, name: str
-) -> None:
+def test_file_type_is_detected_by_either_name_or_magic(data_dir: Path, name: str) -> None:
     renamed = data_dir / "somefile"
     renamed.write_bytes((data_dir / name).read_bytes())
     assert as_json("inspect", renamed)["damage"] == []
@@ -168,7 +166,7 @@ def test_a_file_is_known_by_its_name_where_its_magic_is_damaged_and_the_other_wa
     assert found["damage"][0]["offset"] in (0, (data_dir / name).stat().st_size - 72)
 
 
-def test_an_empty_or_broken_file_is_told_without_a_traceback(tmp_path: Path) -> None:
+def test_empty_or_corrupt_file_is_reported_without_a_traceback(tmp_path: Path) -> None:
     for name in (LOG, MANIFEST, TABLE, "log-base"):
         zeros = [b"\0", bytes(500)] if name != LOG else []
         for data in (b"", b"KVBUS", b"\xff" * 500, *zeros):
@@ -178,7 +176,7 @@ def test_an_empty_or_broken_file_is_told_without_a_traceback(tmp_path: Path) -> 
             assert "damage:" in told.stdout
 
 
-def test_what_is_no_file_of_the_engine_is_refused_with_what_to_name(data_dir: Path) -> None:
+def test_non_engine_file_is_rejected_with_a_hint(data_dir: Path) -> None:
     for path in (data_dir / "node.json", data_dir / "nothing", data_dir):
         told = kvbus("inspect", path)
         assert told.exit_code == 2
@@ -188,7 +186,7 @@ def test_what_is_no_file_of_the_engine_is_refused_with_what_to_name(data_dir: Pa
     assert "'rose'" in told.stderr
 
 
-def test_a_whole_directory_passes_and_nothing_of_it_changes(data_dir: Path) -> None:
+def test_intact_directory_passes_and_is_not_modified(data_dir: Path) -> None:
     before = {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in data_dir.iterdir()}
     told = kvbus("verify", data_dir)
     assert told.exit_code == 0
@@ -200,7 +198,7 @@ def test_a_whole_directory_passes_and_nothing_of_it_changes(data_dir: Path) -> N
     assert {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in data_dir.iterdir()} == before
 
 
-def test_damage_is_named_with_its_place_and_its_mend(data_dir: Path) -> None:
+def test_corruption_is_reported_with_its_offset_and_the_fix(data_dir: Path) -> None:
     flip(data_dir / TABLE, 0)
     (data_dir / "table-00000099").write_bytes(b"half")
     told = kvbus("verify", data_dir)
@@ -215,7 +213,7 @@ def test_damage_is_named_with_its_place_and_its_mend(data_dir: Path) -> None:
     assert (found["passes"], found["files"][2]["damage"]) == (False, [{"offset": 0, "what": "block 0 fails its check"}])
 
 
-def test_a_directory_that_a_node_holds_is_refused(data_dir: Path) -> None:
+def test_directory_locked_by_a_node_is_rejected(data_dir: Path) -> None:
     holder = OsDisk(data_dir)
     told = kvbus("verify", data_dir)
     assert told.exit_code == 2
@@ -224,7 +222,7 @@ def test_a_directory_that_a_node_holds_is_refused(data_dir: Path) -> None:
     assert kvbus("verify", data_dir).exit_code == 0
 
 
-def test_no_node_starts_under_a_verification_but_another_one_may_read(data_dir: Path) -> None:
+def test_verify_locks_out_nodes_but_not_other_readers(data_dir: Path) -> None:
     first, second = OsFolderAtRest(data_dir), OsFolderAtRest(data_dir)
     first.close()
     with pytest.raises(ConfigError, match="used by another process"):
@@ -233,14 +231,14 @@ def test_no_node_starts_under_a_verification_but_another_one_may_read(data_dir: 
     OsDisk(data_dir).close()
 
 
-def test_a_copy_without_a_lock_is_verified_and_gets_none(tmp_path: Path) -> None:
+def test_verify_does_not_create_a_missing_lock_file(tmp_path: Path) -> None:
     folder = written(tmp_path / "copy", stored_files())
     (folder / "LOCK").unlink()
     assert kvbus("verify", folder).exit_code == 0
     assert not (folder / "LOCK").exists()
 
 
-def test_a_directory_of_something_else_is_refused_and_a_new_nodes_passes(tmp_path: Path) -> None:
+def test_unrelated_directory_is_rejected_and_a_new_nodes_passes(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
     for path in (tmp_path, tmp_path / "nothing", tmp_path / "letter.txt"):
         told = kvbus("verify", path)

@@ -1,4 +1,4 @@
-"""``kvbus top``: what a frame says, from what nodes have told."""
+"""``kvbus top``: the frames that it renders from the nodes' stats."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def drawn(nodes: list[NodeView], figures: dict[str, Figures]) -> str:
     return shown.getvalue()
 
 
-def test_rates_and_latencies_are_those_of_the_last_seconds() -> None:
+def test_rates_and_latencies_cover_the_last_seconds() -> None:
     metrics = Metrics()
     metrics.requests("get", "ap", "ok").observe(9.0, 1000)
     before = metrics.answered()
@@ -44,7 +44,7 @@ def test_rates_and_latencies_are_those_of_the_last_seconds() -> None:
     assert figures.latency_ms(0.99) == pytest.approx(100 + 150 * 1 / 2)
 
 
-def test_a_node_that_was_started_again_has_no_negative_rate() -> None:
+def test_restarted_node_has_no_negative_rate() -> None:
     assert told({"answered_total": 500}, {"answered_total": 3}).per_second("answered_total") is None
 
 
@@ -60,7 +60,7 @@ def test_a_frame_names_a_node_whose_disk_is_nearly_full() -> None:
     assert "n2 uses" not in text
 
 
-def test_a_frame_names_the_node_that_is_down_and_who_keeps_what_it_misses() -> None:
+def test_frame_names_the_down_node_and_the_holders_of_its_hints() -> None:
     keeper = told({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
     text = drawn([view("n1"), view("n2", "down", ("n1", "n3")), view("n3")], {"n1": keeper, "n2": told(), "n3": keeper})
     assert "2 of 3 nodes up" in text
@@ -68,7 +68,7 @@ def test_a_frame_names_the_node_that_is_down_and_who_keeps_what_it_misses() -> N
     assert "Up to 2,400 keys wait for n2; n1 and n3 will send them when it is back." in text
 
 
-def test_a_node_that_is_cut_off_is_down_though_it_answers_here() -> None:
+def test_isolated_node_is_down_even_if_it_responds_to_top() -> None:
     nodes = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     text = drawn(nodes, dict.fromkeys(("n1", "n2", "n3"), told({})))
     assert "2 of 3 nodes up" in text
@@ -98,7 +98,7 @@ def test_a_frame_says_who_is_leaving_and_how_much_is_still_to_move() -> None:
     assert "n2 is leaving; 37 of 192 replicas are still to move.\n" in shown.getvalue()
 
 
-def test_a_frame_tells_the_time_that_the_slowest_taker_has_left() -> None:
+def test_frame_shows_the_remaining_time_of_the_slowest_target() -> None:
     shown = StringIO()
     figures = {
         "n1": told({"copied_replicas": 3, "copying_seconds_left": 20}),
@@ -108,7 +108,7 @@ def test_a_frame_tells_the_time_that_the_slowest_taker_has_left() -> None:
     assert "37 of 192 replicas are still to move, 5 of them copied already; about 5 min left.\n" in shown.getvalue()
 
 
-def test_a_frame_names_a_single_cut_link_that_nobody_else_notices() -> None:
+def test_frame_reports_a_single_broken_link() -> None:
     nodes = [view("n1"), view("n2"), view("n3")]
     views = {"n1": [view("n1"), view("n2", "down"), view("n3")], "n2": nodes, "n3": nodes}
     shown = StringIO()

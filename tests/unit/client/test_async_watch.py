@@ -1,4 +1,4 @@
-"""How a watch bears nodes that cannot tell, and the errors that its caller has to hear of."""
+"""How a watch handles nodes that cannot serve it, and which errors it raises to its caller."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class OneNode:
         return AsyncWatch(self, self.connect, terms, b"", is_initial=True, beat_seconds=beat_seconds).changes()
 
 
-def test_a_cluster_that_cannot_tell_is_asked_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_watch_is_retried_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
     has_paused, pause = asyncio.Event(), asyncio.sleep
 
@@ -61,7 +61,7 @@ def test_a_cluster_that_cannot_tell_is_asked_ever_more_rarely(monkeypatch: pytes
     assert set(pauses[5:]) == {2.0}
 
 
-def test_an_error_that_no_other_node_mends_reaches_the_caller() -> None:
+def test_non_retryable_error_reaches_the_caller() -> None:
     async def main() -> None:
         async with asyncio.timeout(5):
             await anext(OneNode(RuntimeError("the client is closed")).watch())
@@ -71,12 +71,12 @@ def test_an_error_that_no_other_node_mends_reaches_the_caller() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("nan"), "5"])
-def test_a_beat_takes_time(seconds: float) -> None:
+def test_beat_seconds_must_be_positive(seconds: float) -> None:
     with pytest.raises(ValueError, match="above 0"):
         OneNode(ReadOnly("full")).watch(seconds)
 
 
-def test_a_raft_groups_changes_are_told_by_its_leader() -> None:
+def test_raft_groups_changes_are_read_from_its_leader() -> None:
     nodes = [{"name": name, "client": name, "status": "up"} for name in "abc"]
     topology = {"nodes": nodes, "owners": [[0, 1, 2]] * 4, "raft_groups": {"bank": 2}, "leaders": [1, None, 2, None]}
 

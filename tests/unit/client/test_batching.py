@@ -1,4 +1,4 @@
-"""What the client machine packs together, and where it sends it."""
+"""How the client state machine batches operations and routes the batches."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def at_home(first_home: int) -> ClientMachine:
 
 
 def without_b(first_home: int) -> ClientMachine:
-    """Return such a machine that has lost B."""
+    """Return the machine of ``at_home`` with its link to B down."""
     machine = at_home(first_home)
     machine.link_changed(B, LinkState.DOWN, 0.0)
     return machine
@@ -89,7 +89,7 @@ def test_a_frame_has_at_most_256_operations_and_about_a_mebibyte() -> None:
     assert all(len(send.body) < FRAME_BYTES + 20_000 for send in sent(introduced(), *big))
 
 
-def test_submit_tells_when_there_is_a_full_frame_for_each_replica_set() -> None:
+def test_submit_signals_a_full_frame_for_each_replica_set() -> None:
     for owners, groups in (([(0, 1, 2)], 1), ([(0, 1), (1, 2)], 2)):
         machine = introduced(owners)
         told = [machine.submit(get(b"%d" % number)) for number in range(groups * FRAME_KEYS)]
@@ -104,7 +104,7 @@ def test_submit_tells_when_there_is_a_full_frame_for_each_replica_set() -> None:
     assert not any(stuck.submit(get(b"%d" % number)) for number in range(FRAME_KEYS))
 
 
-def test_a_node_that_takes_smaller_batches_gets_them() -> None:
+def test_batches_respect_the_nodes_limit() -> None:
     machine = ClientMachine([A])
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     greeted(machine, A, limits={"batch_keys": 2})
@@ -171,7 +171,7 @@ def test_direct_routing_waits_while_the_first_address_is_still_tried() -> None:
     assert [send.address for send in machine.flush(0.0)] == [B]
 
 
-def test_the_machine_wants_connections_to_what_the_topology_names() -> None:
+def test_machine_connects_to_all_addresses_in_the_topology() -> None:
     machine = introduced()
     assert machine.links.addresses == [A, B, C]
     machine.link_changed(B, LinkState.DOWN, 2.0)
@@ -188,7 +188,7 @@ def test_an_unusable_topology_changes_nothing() -> None:
     assert [send.address for send in sent(machine, get(b"k"))] == [A]
 
 
-def test_stale_epoch_asks_for_the_topology_again_and_sends_the_operation_elsewhere() -> None:
+def test_stale_epoch_refreshes_the_topology_and_retries_elsewhere() -> None:
     machine = introduced()
     operation = get(b"k")
     (send,) = sent(machine, operation, now=2.0)

@@ -1,4 +1,4 @@
-"""What a client shows to nodes, each time it connects."""
+"""The credentials that a client presents each time it connects."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from kvbus.client.transport.credentials import Credentials
 from kvbus.security.new_keys import make_cluster
 
 
-def test_a_client_finds_its_key_after_its_program_has_changed_the_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_key_path_survives_a_change_of_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_cluster(tmp_path / "keys")
     monkeypatch.chdir(tmp_path / "keys")
     credentials = Credentials("admin.key")

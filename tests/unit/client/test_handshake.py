@@ -1,4 +1,4 @@
-"""Whoever answers at an address must be the node that is meant; until then it gets a hello and nothing else."""
+"""The client verifies the identity of the node at each address, and sends only a hello until it has done so."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ OURS, THEIRS = "production", "mine"
 
 
 def connected(machine: ClientMachine, address: str, cluster: str, name: str, node_id: str = "") -> None:
-    """Let a connection come up and a node say who it is."""
+    """Establish a connection and answer its hello with this identity."""
     machine.link_changed(address, LinkState.CONNECTED, 0.0)
     assert [(send.address, body(send)["op"]) for send in machine.flush(0.0)] == [(address, "hello")]
     greeted(machine, address, cluster=cluster, node=name, node_id=node_id)
 
 
 def tunnelled(node_id: str = "") -> ClientMachine:
-    """Return a client that reaches a server at A, whose only member says that it is at B."""
+    """Return a client that is connected to A, where the cluster's only member advertises the address B."""
     machine = ClientMachine([A])
     connected(machine, A, OURS, "server", node_id)
     (asked,) = machine.flush(0.0)
@@ -33,7 +33,7 @@ def tunnelled(node_id: str = "") -> ClientMachine:
     return machine
 
 
-def test_a_new_connection_carries_a_hello_and_nothing_else_until_it_is_answered() -> None:
+def test_new_connection_sends_only_a_hello_until_it_is_answered() -> None:
     machine = ClientMachine([A], routing="direct")
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     assert [body(send) for send in sent(machine, put(b"k"))] == [
@@ -47,19 +47,19 @@ def test_a_new_connection_carries_a_hello_and_nothing_else_until_it_is_answered(
 @pytest.mark.parametrize(
     ("cluster", "name", "node_id"), [(THEIRS, "server", "1"), (OURS, "laptop", "1"), (OURS, "server", "2")]
 )
-def test_a_members_address_at_which_a_stranger_answers_is_not_used(cluster: str, name: str, node_id: str) -> None:
+def test_member_address_with_the_wrong_identity_is_not_used(cluster: str, name: str, node_id: str) -> None:
     machine = tunnelled("1")
     connected(machine, B, cluster, name, node_id)
     assert {send.address for send in sent(machine, *(put(b"%d" % number) for number in range(100)))} == {A}
 
 
-def test_a_members_own_address_is_used_once_it_has_answered_there() -> None:
+def test_advertised_address_is_used_after_a_successful_handshake() -> None:
     machine = tunnelled("1")
     connected(machine, B, OURS, "server", "1")
     assert {send.address for send in sent(machine, put(b"k"))} == {B}
 
 
-def test_a_stranger_that_takes_a_nodes_place_gets_nothing_and_the_error_names_both_clusters() -> None:
+def test_foreign_node_gets_no_requests_and_the_error_names_both_clusters() -> None:
     machine = ClientMachine([A], routing="direct")
     connected(machine, A, OURS, "n1")
     assert len(sent(machine, get(b"k"))) == 1
@@ -73,14 +73,14 @@ def test_a_stranger_that_takes_a_nodes_place_gets_nothing_and_the_error_names_bo
     assert THEIRS in failure(operation).message
 
 
-def test_a_node_that_is_expected_by_name_is_not_replaced_by_another_one() -> None:
+def test_node_with_an_unexpected_id_is_not_used() -> None:
     machine = ClientMachine([A, B], routing="direct", expected={A: MemberId(OURS, "n1", "1"), B: MemberId(OURS, "n2")})
     connected(machine, A, OURS, "n1", "2")
     connected(machine, B, OURS, "n2", "3")
     assert [send.address for send in sent(machine, put(b"k"))] == [B]
 
 
-def test_of_addresses_in_two_clusters_those_of_the_first_that_was_used_go_on() -> None:
+def test_client_stays_with_the_cluster_that_it_used_first() -> None:
     machine = ClientMachine([A, B, C], routing="direct")
     connected(machine, B, THEIRS, "n2")
     connected(machine, A, OURS, "n1")
@@ -90,7 +90,7 @@ def test_of_addresses_in_two_clusters_those_of_the_first_that_was_used_go_on() -
     assert [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"] == [C]
 
 
-def test_a_member_with_a_new_data_directory_is_used_when_the_others_know_it() -> None:
+def test_new_node_id_is_accepted_once_the_topology_has_it() -> None:
     machine = ClientMachine([A])
     connected(machine, A, OURS, "n1", "1")
     told = topology([(0,), (1,)], [A, B])
@@ -109,14 +109,14 @@ def test_a_member_with_a_new_data_directory_is_used_when_the_others_know_it() ->
     assert machine.links.is_up(B)
 
 
-def test_a_cluster_of_one_node_that_was_emptied_is_still_the_same() -> None:
+def test_emptied_single_node_cluster_is_still_accepted() -> None:
     machine = tunnelled("1")
     machine.link_changed(A, LinkState.DOWN, 0.0)
     connected(machine, A, OURS, "server", "2")
     assert [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"] == [A]
 
 
-def test_somebody_who_takes_connections_and_never_says_who_it_is_ends_in_a_timeout() -> None:
+def test_unanswered_hello_causes_a_timeout() -> None:
     machine = ClientMachine([A])
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     operation = put(b"k", deadline_ms=3000)
@@ -127,7 +127,7 @@ def test_somebody_who_takes_connections_and_never_says_who_it_is_ends_in_a_timeo
     assert isinstance(operation.outcome, RequestTimeout)
 
 
-def test_direct_routing_does_not_wait_for_long_for_who_does_not_say_who_it_is() -> None:
+def test_direct_routing_skips_a_node_that_does_not_answer_the_hello() -> None:
     machine = ClientMachine([A, B], routing="direct")
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     machine.link_changed(B, LinkState.CONNECTED, 0.0)
@@ -138,7 +138,7 @@ def test_direct_routing_does_not_wait_for_long_for_who_does_not_say_who_it_is() 
     assert [(send.address, body(send)["op"]) for send in machine.flush(1.1)] == [(A, "hello"), (B, "put")]
 
 
-def test_a_node_that_listens_everywhere_is_reached_by_the_address_that_the_client_has() -> None:
+def test_node_with_a_wildcard_address_is_reached_at_the_given_address() -> None:
     for told in (None, "tcp://0.0.0.0:7400", "tcp://[::]:7400", "tcp://*:7400"):
         machine = ClientMachine([A])
         connected(machine, A, OURS, "n1")
@@ -148,7 +148,7 @@ def test_a_node_that_listens_everywhere_is_reached_by_the_address_that_the_clien
         assert [send.address for send in sent(machine, put(b"k"))] == [A]
 
 
-def test_of_two_clusters_with_one_name_only_that_of_the_first_node_is_used() -> None:
+def test_only_the_first_of_two_clusters_with_the_same_name_is_used() -> None:
     machine = ClientMachine([A, B])
     for address in (A, B):
         machine.link_changed(address, LinkState.CONNECTED, 0.0)

@@ -1,4 +1,4 @@
-"""The client starts quickly: it loads no server, and asyncio only for the one who uses it."""
+"""The client imports quickly. It loads no server modules, and only the async client loads asyncio."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MAX_SECONDS = 0.3
 
 
 def run(statement: str) -> tuple[float, list[str]]:
-    """Run ``statement`` in a fresh interpreter; return its processor seconds and the modules that are loaded then."""
+    """Run ``statement`` in a fresh interpreter and return its CPU seconds and the loaded modules."""
     code = (
         "import json, sys, time\n"
         "start = time.process_time()\n"
@@ -37,7 +37,7 @@ def run(statement: str) -> tuple[float, list[str]]:
 
 
 @pytest.mark.parametrize("name", ["Client", "AsyncClient"])
-def test_a_client_loads_no_server(name: str) -> None:
+def test_client_import_loads_no_server_modules(name: str) -> None:
     _, modules = run(f"from kvbus.client import {name}")
     assert [module for module in modules if module in _TOO_HEAVY] == []
 
@@ -47,11 +47,11 @@ def test_the_blocking_client_does_not_load_asyncio(statement: str) -> None:
     assert "asyncio" not in run(statement)[1]
 
 
-def test_nothing_but_a_name_is_loaded_by_the_package() -> None:
+def test_client_package_imports_its_dependencies_lazily() -> None:
     assert [module for module in run("import kvbus.client")[1] if module in ("zmq", "mmh3", "cbor2")] == []
 
 
 @pytest.mark.parametrize("name", ["Client", "AsyncClient"])
 def test_a_client_is_imported_in_less_than_300_ms(name: str) -> None:
-    # An import waits for nothing, so its processor time is what it takes when nobody else is there.
+    # An import does not block, so its CPU time equals its duration on an idle machine.
     assert any(run(f"from kvbus.client import {name}")[0] < _MAX_SECONDS for _ in range(5))

@@ -1,4 +1,4 @@
-"""A client finds out which nodes are near, and asks those first."""
+"""A client detects its local data centre and prefers the nodes in it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvbus.client.machine.node_selection import LinkState, NodeConnections
 DCS = {"a1": "east", "a2": "east", "b1": "west", "b2": "west"}
 
 
-def test_the_data_centre_of_the_quickest_answer_is_near() -> None:
+def test_data_centre_with_the_fastest_reply_is_local() -> None:
     nearness = Nearness()
     nearness.answered("b1", 0.081)
     nearness.answered("a1", 0.002)
@@ -19,7 +19,7 @@ def test_the_data_centre_of_the_quickest_answer_is_near() -> None:
     assert nearness.near == frozenset()
 
 
-def test_data_centres_that_are_no_farther_apart_than_racks_are_alike() -> None:
+def test_data_centres_with_similar_latency_are_treated_equally() -> None:
     nearness = Nearness()
     nearness.follow(DCS)
     nearness.answered("a1", 0.002)
@@ -27,7 +27,7 @@ def test_data_centres_that_are_no_farther_apart_than_racks_are_alike() -> None:
     assert nearness.near == frozenset()
 
 
-def test_far_replicas_are_asked_when_no_near_one_is_there() -> None:
+def test_remote_replicas_are_used_if_no_local_one_is_available() -> None:
     links = NodeConnections(list(DCS))
     for address in DCS:
         links.set(address, LinkState.UP)

@@ -1,4 +1,4 @@
-"""What ``modify`` asks next, in keyspaces of both modes: no socket, and a clock in the test's hand."""
+"""The requests that ``modify`` issues in AP and CP keyspaces, tested without sockets and with a fake clock."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OWN = Terms("default", 5000, PLAIN)
 
 
 def read(values: list[bytes], rev: int | None) -> GetReply:
-    """Return a get's reply: with a revision in a CP keyspace, else with a context."""
+    """Return a get reply, which has a revision in a CP keyspace and a context otherwise."""
     if rev is None:
         return GetReply(values, b"ctx")
     reply = RevisedGet(values, None)
@@ -42,7 +42,7 @@ def modify(merge: Merge = b"+".join, **options: Any) -> Modification:
 
 
 def after_read(change: Modification, rev: int | None, now: float = 0.0, took: float = 0.01) -> Operation:
-    """Let the first read be answered; return the write."""
+    """Answer the first read and return the write that follows."""
     change.request(Operation, now)
     change.take(read([b"a"], rev), now + took)
     return change.request(Operation, now + took)
@@ -65,7 +65,7 @@ def test_both_modes_take_the_same_options(rev: int | None) -> None:
     assert change.reply == written(rev)
 
 
-def test_an_option_that_modify_does_not_have_is_named() -> None:
+def test_unknown_option_is_named_in_the_error() -> None:
     with pytest.raises(TypeError, match=r"modify\(\) takes no option 'no_such_option'"):
         modify(no_such_option=1)
 
@@ -82,7 +82,7 @@ def test_a_merge_function_without_return_writes_nothing(rev: int | None) -> None
 
 
 @pytest.mark.parametrize("error", [Conflict("of another call"), TooManySiblings("too"), KeyError("k")])
-def test_an_error_of_the_merge_function_comes_out_unchanged(error: Exception) -> None:
+def test_merge_function_error_propagates_unchanged(error: Exception) -> None:
     def fails(_: list[bytes]) -> bytes:
         raise error
 
@@ -94,7 +94,7 @@ def test_an_error_of_the_merge_function_comes_out_unchanged(error: Exception) ->
 
 
 @pytest.mark.parametrize(("refusal", "rev"), [(Conflict("late", details={"rev": 8}), 7), (TooManySiblings("9"), None)])
-def test_who_was_too_late_reads_again_after_a_pause(refusal: ClientError, rev: int | None) -> None:
+def test_conflict_causes_a_new_read_after_a_backoff(refusal: ClientError, rev: int | None) -> None:
     change = modify()
     after_read(change, rev)
     change.take(refusal, 0.02)
@@ -102,7 +102,7 @@ def test_who_was_too_late_reads_again_after_a_pause(refusal: ClientError, rev: i
     assert change.request(Operation, 1.0).kind == "get"
 
 
-def test_all_tries_together_have_one_deadline() -> None:
+def test_all_attempts_share_one_deadline() -> None:
     change, now = modify(deadline_ms=1000), 0.0
     left_ms: list[int] = []
 
@@ -123,7 +123,7 @@ def test_all_tries_together_have_one_deadline() -> None:
     assert (raised.value.definite, raised.value.details["rev"]) == (True, 8)
 
 
-def test_a_slow_merge_function_takes_nothing_off_the_deadline() -> None:
+def test_merge_function_time_does_not_count_towards_the_deadline() -> None:
     change = modify()
     change.request(Operation, 0.0)
     change.take(read([b"a"], 7), 0.001)
@@ -139,13 +139,13 @@ def test_nothing_is_written_once_the_deadline_has_passed() -> None:
         change.take(read([b"a"], 7), 0.11)
 
 
-def test_the_wait_for_the_turn_counts_for_the_deadline() -> None:
+def test_queueing_time_counts_towards_the_deadline() -> None:
     change = modify(deadline_ms=1000)
     change.begin(True, 0.6)
     assert change.request(Operation, 9.0).terms.deadline_ms == 400
 
 
-def test_a_turn_that_does_not_come_in_time_is_a_definite_conflict_that_says_what_to_do() -> None:
+def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
     change = modify(deadline_ms=1000)
     assert 0.8 <= change.patience < 1
     with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
@@ -153,14 +153,14 @@ def test_a_turn_that_does_not_come_in_time_is_a_definite_conflict_that_says_what
     assert raised.value.definite
 
 
-def test_an_option_that_the_keyspace_does_not_have_is_refused_in_the_name_of_modify() -> None:
+def test_unsupported_option_error_mentions_modify() -> None:
     change = modify(w=3)
     after_read(change, 7)
     with pytest.raises(Unsupported, match="in modify, cas has no w"):
         change.take(Unsupported("cas has no w in keyspaces of mode cp; send it without"), 0.0)
 
 
-def test_other_errors_end_it() -> None:
+def test_other_errors_are_not_retried() -> None:
     change = modify()
     after_read(change, 7)
     with pytest.raises(NoQuorum):
@@ -168,7 +168,7 @@ def test_other_errors_end_it() -> None:
 
 
 class Contest:
-    """Writers of one CP key, each with its next change as soon as the last one is done, in virtual time."""
+    """Concurrent writers of one CP key in virtual time. Each starts its next change when the last one completes."""
 
     def __init__(self, writers: int, changes: int, seed: int) -> None:
         self._random = Random(seed)
@@ -215,7 +215,7 @@ class Contest:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_each_of_24_writers_of_one_key_comes_through(seed: int) -> None:
+def test_all_24_writers_of_one_key_succeed(seed: int) -> None:
     contest = Contest(writers=24, changes=20, seed=seed)
     contest.run()
     assert (contest.value, contest.late) == (480, 0)

@@ -1,4 +1,4 @@
-"""Replies as the client reads them: each operation's outcome, in order."""
+"""The client decodes a reply into one outcome per operation, in order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ RECEIPT, WAY = {"mode": "ap"}, {"ring": 7}
 WORTH = {"degraded": True, "acks": 1, "receipt": RECEIPT}
 
 
-def test_a_batch_of_gets_has_every_field_in_its_place() -> None:
+def test_get_batch_decodes_every_field() -> None:
     reply = {"ok": True, "values": [[b"a"], []], "ctxs": [b"c", None], **WORTH, "explain": WAY}
     assert outcomes("get", 2, True, reply) == [
         GetReply(values=[b"a"], ctx=b"c", degraded=True, acks=1, receipt=RECEIPT, explain=WAY),
@@ -19,7 +19,7 @@ def test_a_batch_of_gets_has_every_field_in_its_place() -> None:
     ]
 
 
-def test_a_batch_of_puts_has_every_field_in_its_place() -> None:
+def test_put_batch_decodes_every_field() -> None:
     found = outcomes("put", 2, True, {"ok": True, "ctxs": [b"c", b"d"], **WORTH})
     assert found == [PutReply(ctx=token, degraded=True, acks=1, receipt=RECEIPT) for token in (b"c", b"d")]
     assert [type(each) for each in found] == [PutReply, PutReply]
@@ -38,6 +38,6 @@ def test_an_operation_of_a_batch_has_its_own_error() -> None:
     [{"ok": True}, {"ok": True, "values": [[b"a"]]}, {"ok": True, "values": [[b"a"], []], "ctxs": [b"c"]},
      {"ok": True, "values": [[b"a"], []], "errors": [[2, {}]]}, {"ok": True, "values": 5}],
 )  # fmt: skip
-def test_a_column_of_another_length_is_no_answer(reply: dict[str, object]) -> None:
+def test_column_of_the_wrong_length_is_a_malformed_reply(reply: dict[str, object]) -> None:
     with pytest.raises(MalformedReply):
         outcomes("get", 2, True, reply)

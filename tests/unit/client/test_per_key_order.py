@@ -1,4 +1,4 @@
-"""Operations on one key leave the client in the order of their submission, whatever becomes of them."""
+"""The client sends operations on one key in submission order, even after failures and retries."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def values(sends: list[Send]) -> list[object]:
 
 
 def answered(machine: ClientMachine, send: Send) -> list[Send]:
-    """Answer a frame; return what leaves after it."""
+    """Answer a frame and return the frames that are sent next."""
     asked = body(send)
     if asked["op"] == "mput":
         answer(machine, send, ctxs=[None] * len(cast("list[bytes]", asked["keys"])), errors=[])
@@ -35,7 +35,7 @@ def answered(machine: ClientMachine, send: Send) -> list[Send]:
     return machine.flush(0.0)
 
 
-def test_what_differs_from_the_operation_before_it_on_the_key_waits_for_its_answer() -> None:
+def test_different_operation_on_the_same_key_waits_for_the_reply() -> None:
     machine = introduced()
     short_lived = Operation("put", Terms("default", 5000, (("ttl_ms", 9),)), b"k", b"2")
     sends = sent(machine, put(b"k", b"1"), short_lived, delete(b"k"), get(b"k"), put(b"k", b"3"))
@@ -76,7 +76,7 @@ def test_puts_that_wait_on_a_key_go_in_one_frame_in_order() -> None:
     assert [operation.outcome for operation in puts] == [PutReply(None)] * 300
 
 
-def test_the_last_try_after_nodes_that_stop_leaves_the_time_to_connect_to_others() -> None:
+def test_last_retry_after_shutting_down_errors_is_delayed() -> None:
     machine = introduced()
     (send,) = sent(machine, put(b"k", b"1"))
     for _ in range(2):
@@ -87,7 +87,7 @@ def test_the_last_try_after_nodes_that_stop_leaves_the_time_to_connect_to_others
     assert values(machine.flush(0.3)) == [b"1"]
 
 
-def test_a_write_that_is_refused_and_sent_again_comes_before_the_later_ones() -> None:
+def test_retried_write_precedes_later_writes() -> None:
     machine = introduced()
     (send,) = sent(machine, put(b"k", b"1"), put(b"k", b"2"), delete(b"k"))
     refuse(machine, send, Overloaded("busy", details={"retry_after_ms": 20}))
@@ -102,7 +102,7 @@ def test_a_write_that_is_refused_and_sent_again_comes_before_the_later_ones() ->
     assert values(answered(machine, removal)) == [b"3"]
 
 
-def test_a_node_that_takes_a_key_only_once_in_a_batch_gets_the_puts_one_by_one() -> None:
+def test_puts_are_sent_singly_if_a_node_rejects_duplicate_keys() -> None:
     machine = introduced()
     (send,) = sent(machine, put(b"k", b"1"), put(b"k", b"2"), put(b"k", b"3"))
     refuse(machine, send, BadRequest("a key stands twice in the batch; send one operation a key"))
@@ -114,14 +114,14 @@ def test_a_node_that_takes_a_key_only_once_in_a_batch_gets_the_puts_one_by_one()
     assert seen == [b"1", b"2", b"3"]
 
 
-def test_puts_that_could_not_leave_keep_their_order() -> None:
+def test_unsent_puts_keep_their_order() -> None:
     machine = introduced()
     (send,) = sent(machine, *(put(b"k", b"%d" % number) for number in range(10)))
     machine.not_sent(send.request_id, 0.0)
     assert values(sent(machine, put(b"k", b"10"), now=0.1)) == [[b"%d" % number for number in range(11)]]
 
 
-def test_a_get_whose_connection_is_lost_is_answered_before_a_later_write_leaves() -> None:
+def test_get_on_a_lost_connection_is_retried_before_a_later_write() -> None:
     machine = introduced()
     (send,) = sent(machine, get(b"k"), put(b"k"))
     machine.link_changed(send.address, LinkState.DOWN, 0.0)
@@ -130,7 +130,7 @@ def test_a_get_whose_connection_is_lost_is_answered_before_a_later_write_leaves(
     assert [body(other)["op"] for other in answered(machine, again[0])] == ["put"]
 
 
-def test_what_still_waits_at_its_deadline_or_at_the_end_was_not_sent() -> None:
+def test_queued_operation_fails_definitely_at_its_deadline_or_on_close() -> None:
     machine = introduced()
     late, last = put(b"k", b"2", deadline_ms=100), delete(b"k")
     sent(machine, put(b"k", b"1"), late, last)
@@ -140,7 +140,7 @@ def test_what_still_waits_at_its_deadline_or_at_the_end_was_not_sent() -> None:
     assert (failure(last).code, failure(last).definite) == ("unreachable", True)
 
 
-def test_what_came_to_its_turn_too_late_does_not_blame_the_nodes() -> None:
+def test_timeout_in_the_queue_advises_issuing_fewer_operations() -> None:
     machine = introduced()
     late = delete(b"k")
     (send,) = sent(machine, put(b"k"), late)
@@ -149,7 +149,7 @@ def test_what_came_to_its_turn_too_late_does_not_blame_the_nodes() -> None:
     assert "issue fewer" in failure(late).message
 
 
-def test_writes_that_depend_on_one_revision_do_not_queue_up() -> None:
+def test_cas_operations_on_the_same_revision_are_sent_together() -> None:
     machine = introduced()
     rivals = [Operation("cas", Terms("default", 5000, (("rev", 7),)), b"k", b"%d" % number) for number in range(9)]
     (first,) = sent(machine, *rivals, Operation("cas", Terms("default", 5000, (("rev", 8),)), b"k", b"later"))

@@ -1,4 +1,4 @@
-"""What asyncio's functions make of the future that an operation returns."""
+"""The future that an operation returns works with asyncio's functions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def run_uvloop(work: Coroutine[object, object, None]) -> None:
 
 
 def run_eagerly(work: Coroutine[object, object, None]) -> None:
-    """Let tasks begin at once, where Python can (3.12)."""
+    """Run with eager tasks if Python supports them (3.12 and later)."""
     with asyncio.Runner() as runner:
         runner.get_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
         runner.run(work)
@@ -35,7 +35,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 
 def answered(outcome: Outcome = FOUND, *, at_once: bool = False, after: float = 0.001) -> ReplyFuture[Outcome]:
-    """Return an operation's future; its answer comes in a later turn."""
+    """Return an operation's future, which by default completes in a later iteration of the loop."""
     operation = Awaited("get", Terms("default", 5000, PLAIN), b"k")
     future: ReplyFuture[Outcome] = ReplyFuture(loop=asyncio.get_running_loop())
     operation.future = future
@@ -46,7 +46,7 @@ def answered(outcome: Outcome = FOUND, *, at_once: bool = False, after: float = 
     return future
 
 
-def test_tasks_and_task_groups_take_an_operation(run: Run) -> None:
+def test_tasks_and_task_groups_accept_an_operation(run: Run) -> None:
     async def work() -> None:
         for at_once in (False, True):
             assert await asyncio.create_task(answered(at_once=at_once)) == FOUND
@@ -57,7 +57,7 @@ def test_tasks_and_task_groups_take_an_operation(run: Run) -> None:
     run(work())
 
 
-def test_a_task_ends_with_the_error_of_its_operation(run: Run) -> None:
+def test_task_raises_the_error_of_its_operation(run: Run) -> None:
     async def work() -> None:
         for at_once in (False, True):
             with pytest.raises(NoQuorum):
@@ -81,7 +81,7 @@ def test_a_cancelled_task_cancels_its_operation(run: Run, turns: int) -> None:
     run(work())
 
 
-def test_all_that_takes_a_future_takes_an_operation(run: Run) -> None:
+def test_asyncio_future_functions_accept_an_operation(run: Run) -> None:
     async def work() -> None:
         assert await answered() == FOUND
         assert [*await asyncio.gather(answered(), answered())] == [FOUND] * 2
@@ -101,7 +101,7 @@ def test_all_that_takes_a_future_takes_an_operation(run: Run) -> None:
     run(work())
 
 
-def test_a_task_goes_on_when_its_operation_was_put_into_a_set(run: Run) -> None:
+def test_task_completes_after_its_operation_is_passed_to_wait(run: Run) -> None:
     async def work() -> None:
         future = answered()
         task = asyncio.create_task(future)

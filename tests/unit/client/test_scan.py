@@ -1,4 +1,4 @@
-"""What a client keeps of a scan's pages."""
+"""The client's handling of scan pages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvbus.client.api.scan import Entries, Scan
 from kvbus.client.replies import ScanEntry
 
 
-def test_a_scan_hands_on_the_receipt_that_it_was_asked_for() -> None:
+def test_scan_exposes_the_requested_receipt() -> None:
     scan = Scan(Terms("default", 5000, PLAIN), "p", False, None, {"receipt": True})
     assert dict(scan.next_page(Operation).terms.options)["receipt"] is True
 

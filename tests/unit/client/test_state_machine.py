@@ -1,4 +1,4 @@
-"""The client machine, one step at a time: answers, fail-over, deadlines."""
+"""The client state machine, driven step by step: replies, failover and deadlines."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_each_key_of_a_batch_succeeds_or_fails_by_itself() -> None:
     assert isinstance(bad.outcome, Corrupt)
 
 
-def test_receipt_and_explain_are_handed_on() -> None:
+def test_receipt_and_explain_are_returned_to_the_caller() -> None:
     machine = introduced()
     operation = Operation("get", Terms("default", 5000, (("explain", True), ("receipt", True))), b"k")
     (send,) = sent(machine, operation)
@@ -61,7 +61,7 @@ def test_receipt_and_explain_are_handed_on() -> None:
 
 
 @pytest.mark.parametrize("code", [BadRequest, TooLarge])
-def test_a_batch_refused_for_one_of_its_keys_is_sent_key_by_key(code: type[ClientError]) -> None:
+def test_batch_rejected_for_one_key_is_retried_key_by_key(code: type[ClientError]) -> None:
     machine = introduced()
     operations = [put(b"a"), put(b"b")]
     (send,) = sent(machine, *operations)
@@ -74,7 +74,7 @@ def test_a_batch_refused_for_one_of_its_keys_is_sent_key_by_key(code: type[Clien
     assert isinstance(operations[1].outcome, code)
 
 
-def test_a_key_that_no_longer_fits_into_a_reply_is_asked_for_by_itself() -> None:
+def test_key_that_overflows_a_reply_is_requested_separately() -> None:
     machine = introduced()
     first, second = get(b"a"), get(b"b")
     (send,) = sent(machine, first, second)
@@ -97,7 +97,7 @@ def test_an_answer_that_breaks_the_protocol_is_an_internal_error(fields: dict[st
     assert all(isinstance(operation.outcome, Internal) and not failure(operation).definite for operation in operations)
 
 
-def test_garbage_late_and_foreign_answers_change_nothing() -> None:
+def test_malformed_late_and_unmatched_replies_are_ignored() -> None:
     machine = introduced()
     operation = put(b"k")
     (send,) = sent(machine, operation)
@@ -142,7 +142,7 @@ def test_a_write_that_the_socket_refused_goes_elsewhere() -> None:
     assert operation.outcome is None
 
 
-def test_a_node_that_is_shutting_down_is_left() -> None:
+def test_write_fails_over_from_a_node_that_is_shutting_down() -> None:
     machine = introduced()
     operation = put(b"k")
     (send,) = sent(machine, operation)
@@ -153,7 +153,7 @@ def test_a_node_that_is_shutting_down_is_left() -> None:
     assert operation.outcome == PutReply(b"c")
 
 
-def test_a_member_that_has_left_is_known_at_its_first_refusal_and_still_answers_what_it_was_asked() -> None:
+def test_former_member_triggers_a_refresh_and_its_replies_still_count() -> None:
     machine = introduced(((1, 2),))
     first, second = put(b"k"), put(b"l")
     refused, kept = *sent(machine, first), *sent(machine, second, now=0.01)
@@ -168,7 +168,7 @@ def test_a_member_that_has_left_is_known_at_its_first_refusal_and_still_answers_
     assert second.outcome == PutReply(b"c")
 
 
-def test_what_one_node_refuses_for_want_of_a_quorum_another_one_is_asked_once() -> None:
+def test_no_quorum_is_retried_once_on_another_node() -> None:
     machine = introduced()
     operation = put(b"k")
     (send,) = sent(machine, operation)
@@ -180,7 +180,7 @@ def test_what_one_node_refuses_for_want_of_a_quorum_another_one_is_asked_once() 
     assert isinstance(operation.outcome, NoQuorum)
 
 
-def test_an_overloaded_node_is_given_the_time_it_asks_for_and_few_tries() -> None:
+def test_overloaded_honours_retry_after_and_limits_attempts() -> None:
     machine = direct(A)
     operation = put(b"k")
     sends, now = sent(machine, operation), 0.0
@@ -194,7 +194,7 @@ def test_an_overloaded_node_is_given_the_time_it_asks_for_and_few_tries() -> Non
     assert not machine.busy
 
 
-def test_an_error_that_may_have_been_applied_is_not_tried_again() -> None:
+def test_indefinite_error_is_not_retried() -> None:
     machine = introduced()
     operation = put(b"k")
     (send,) = sent(machine, operation)
@@ -203,7 +203,7 @@ def test_an_error_that_may_have_been_applied_is_not_tried_again() -> None:
     assert isinstance(operation.outcome, ShuttingDown)
 
 
-def test_what_is_sent_again_says_how_much_time_is_left() -> None:
+def test_retry_carries_the_remaining_deadline() -> None:
     machine = direct(A)
     (send,) = sent(machine, put(b"k"))
     refuse(machine, send, ShuttingDown("stopping"), 3.0)
@@ -212,7 +212,7 @@ def test_what_is_sent_again_says_how_much_time_is_left() -> None:
 
 
 @pytest.mark.parametrize("kind", ["put", "get"])
-def test_without_an_answer_the_client_gives_up_shortly_after_the_deadline(kind: str) -> None:
+def test_unanswered_request_times_out_shortly_after_the_deadline(kind: str) -> None:
     machine = direct(A)
     operation = Operation(kind, Terms("default", 1000, PLAIN), b"k")
     (send,) = sent(machine, operation)
@@ -225,7 +225,7 @@ def test_without_an_answer_the_client_gives_up_shortly_after_the_deadline(kind: 
     assert isinstance(operation.outcome, RequestTimeout)
 
 
-def test_what_was_never_sent_surely_failed() -> None:
+def test_unsent_operation_fails_definitely() -> None:
     machine = ClientMachine([A, B])
     operation = put(b"k", deadline_ms=1000)
     assert sent(machine, operation) == []
@@ -253,7 +253,7 @@ def test_closing_settles_everything() -> None:
     assert not machine.busy
 
 
-def test_more_operations_than_the_client_may_hold_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operations_beyond_the_client_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.client.machine.state_machine.MAX_OPEN", 2)
     machine = direct(A)
     operations = [put(b"%d" % number) for number in range(3)]
@@ -261,7 +261,7 @@ def test_more_operations_than_the_client_may_hold_are_refused(monkeypatch: pytes
     assert [isinstance(operation.outcome, Overloaded) for operation in operations] == [False, False, True]
 
 
-def test_frames_beyond_what_a_node_keeps_replies_for_wait_until_an_eighth_is_answered() -> None:
+def test_frames_beyond_the_in_flight_limit_wait_until_an_eighth_is_answered() -> None:
     machine = introduced(packing=False)
     operations = [put(b"%d" % number) for number in range(MAX_UNANSWERED + 3)]
     first = sent(machine, *operations)
@@ -275,7 +275,7 @@ def test_frames_beyond_what_a_node_keeps_replies_for_wait_until_an_eighth_is_ans
     assert [body(send)["key"] for send in machine.flush(0.0)] == [operations[n].key for n in (-3, -2, -1)]
 
 
-def test_a_request_that_no_node_would_read_is_refused_here() -> None:
+def test_oversized_request_is_rejected_locally() -> None:
     machine = introduced()
     huge, small = put(b"huge", bytes(17 << 20)), put(b"small")
     assert [body(send)["key"] for send in sent(machine, huge, small)] == [b"small"]
@@ -283,7 +283,7 @@ def test_a_request_that_no_node_would_read_is_refused_here() -> None:
     assert small.outcome is None
 
 
-def test_what_never_left_for_others_before_it_says_so() -> None:
+def test_timeout_behind_the_in_flight_limit_advises_issuing_fewer() -> None:
     machine = introduced(packing=False)
     last = put(b"last")
     sent(machine, *(put(b"%d" % number, deadline_ms=60_000) for number in range(MAX_UNANSWERED)), last)

@@ -1,4 +1,4 @@
-"""Addresses of a cluster, and what is refused."""
+"""Parsing of cluster URLs and address lists."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ def test_a_url_names_nodes_and_keyspace(url: str, addresses: tuple[str, ...], ke
         "kvbus://me@db1/a",
     ],
 )
-def test_another_form_is_refused_with_the_mend(url: str) -> None:
+def test_malformed_url_is_rejected_with_the_expected_form(url: str) -> None:
     with pytest.raises(ConfigError, match="kvbus://host:port"):
         parse_url(url)
 
 
-def test_addresses_may_be_a_list_or_a_text_with_commas() -> None:
+def test_addresses_may_be_a_list_or_a_comma_separated_string() -> None:
     expected = ("tcp://db1:7400", "tcp://db2:7402")
     assert parse_addresses(["tcp://db1:7400", "db2:7402", "db1"]) == expected
     assert parse_addresses("tcp://db1:7400, tcp://db2:7402") == expected
 
 
 @pytest.mark.parametrize("addresses", [[], "", "udp://db1:7400", "kvbus://db1:7400"])
-def test_no_address_and_other_transports_are_refused(addresses: str | list[str]) -> None:
+def test_empty_addresses_and_other_transports_are_rejected(addresses: str | list[str]) -> None:
     with pytest.raises(ConfigError):
         parse_addresses(addresses)

@@ -1,4 +1,4 @@
-"""Data centres as people write them, and where the next node goes."""
+"""Data centres: parsing of their specification, placement of nodes, and repair across data centres."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kvbus_modes.ap.repair.cross_dc_pairs import FarCopies
 from kvbus_modes.ap.replica.hints import Hints
 
 
-def test_sites_are_read_as_people_write_them() -> None:
+def test_sites_specification_is_parsed() -> None:
     sites = Sites.read(" east=2, west = 4 ,north=witness")
     assert sites.dcs == {"n1": "east", "n2": "east", **dict.fromkeys(("n3", "n4", "n5", "n6"), "west"), "n7": "north"}
     assert (dict(sites.replicas), set(sites.witnesses)) == ({"east": 2, "west": 3}, {"n7"})
@@ -43,23 +43,23 @@ def test_sites_are_read_as_people_write_them() -> None:
         ("north=witness", "somebody must hold the data"),
     ],
 )
-def test_what_names_no_sites_is_refused(text: str, problem: str) -> None:
+def test_invalid_sites_specification_is_rejected(text: str, problem: str) -> None:
     with pytest.raises(ConfigError) as refused:
         Sites.read(text)
     assert str(refused.value).startswith(problem)
 
 
-def test_the_next_node_goes_where_the_fewest_are_for_their_copies() -> None:
+def test_next_node_goes_to_the_data_centre_with_fewest_nodes_per_replica() -> None:
     copies = {"east": 3, "west": 3, "south": 1}
     assert emptiest(["east"] * 3 + ["west"] * 3 + ["south"], copies) == "east"
     assert emptiest(["east"] * 4 + ["west"] * 3 + ["south"], copies) == "west"
     assert emptiest(["east"] * 4 + ["west"] * 4 + ["south", "north"], copies) == "south"
 
 
-def test_nodes_that_are_down_count_where_the_next_one_goes(tmp_path: Path) -> None:
+def test_placement_of_a_new_node_counts_nodes_that_are_down(tmp_path: Path) -> None:
     nodes = [planned_node(tmp_path, number, 21_900) for number in range(6)]
     write_configs(nodes[:5], mode=None, extra=None, environ={}, sites=Sites.of({"east": 3, "west": 2}))
-    # Two places each are to be filled: three nodes are in the east, and two in the west.
+    # Each data centre has two replicas. The east has three nodes and the west has two.
     for node in nodes[:5]:
         text = Path(node.config).read_text(encoding="utf-8")
         Path(node.config).write_text(text.replace("east = 3", "east = 2"), encoding="utf-8")
@@ -67,14 +67,14 @@ def test_nodes_that_are_down_count_where_the_next_one_goes(tmp_path: Path) -> No
     assert newcomer.dc == "west"
 
 
-def test_of_the_newcomers_one_leaves_where_the_most_nodes_are() -> None:
+def test_scale_in_picks_the_data_centre_with_most_nodes_per_replica() -> None:
     dcs = ["east", "west", "west", "east", "east"]
     members = tuple(Member(name=f"n{number}", dc=dc) for number, dc in enumerate(dcs, 1))
     assert oldest_newcomer(View(members=members, dcs={"east": 1, "west": 1}), 2) == "n4"
     assert oldest_newcomer(View(members=members, dcs={"east": 2, "west": 1}), 2) == "n3"
 
 
-def test_a_node_that_joins_lies_where_copies_go_and_a_witness_comes_back_anywhere() -> None:
+def test_only_a_returning_witness_may_join_a_data_centre_without_replicas() -> None:
     sites = Sites.of({"east": 1, "west": 1, "north": "witness"})
     members = [
         Machine(name=name, client=name, peer=name, gossip=name, dc=dc, witness=name in sites.witnesses)
@@ -88,7 +88,7 @@ def test_a_node_that_joins_lies_where_copies_go_and_a_witness_comes_back_anywher
     assert (moved.entries[2].member.client, moved.entries[2].member.witness) == ("elsewhere", True)
 
 
-def test_a_witness_may_come_back_with_the_file_that_it_had(tmp_path: Path) -> None:
+def test_witness_may_rejoin_with_its_original_configuration(tmp_path: Path) -> None:
     config = tmp_path / "config.toml"
     config.write_text(
         '[node]\nname = "n3"\ndata_dir = "data"\ndc = "north"\n'
@@ -98,20 +98,20 @@ def test_a_witness_may_come_back_with_the_file_that_it_had(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("text", ["east | n4", "n1,n2|west", "east->west", " east -> n3,n4 "])
-def test_a_data_centre_stands_for_its_nodes_in_cuts(text: str) -> None:
+def test_data_centre_name_expands_to_its_nodes_in_network_partitions(text: str) -> None:
     dcs = {"n1": "east", "n2": "east", "n3": "west", "n4": "west"}
     names = spelt_out(text, dcs)
     assert not {"east", "west"} & set(re.split(r"\W+", names))
     assert parted_ways(names, list(dcs))
 
 
-def test_an_outage_costs_one_copy_over_the_long_link() -> None:
+def test_outage_stores_one_hint_per_key_for_a_remote_data_centre() -> None:
     near, far, keys = 0b000111, 0b111000, [b"key%d" % number for number in range(30)]
     replicas = ReplicaSet(tuple(map(NodeIndex, range(6))), near | far, {"east": near, "west": far})
     lost, partly, beside = Hints(), Hints(), Hints()
     lost.add_far(far, replicas, "east", keys)
     assert sorted(key for node in range(3, 6) for key in lost.take(NodeIndex(node))) == sorted(keys)
-    # Some owners there have it, and tell the others.
+    # Some remote owners have the write, and they pass it on to the others.
     partly.add_far(0b110000, replicas, "east", keys)
     assert partly.pending() == {}
     beside.add_far(0b110, replicas, "east", keys)
@@ -119,7 +119,7 @@ def test_an_outage_costs_one_copy_over_the_long_link() -> None:
 
 
 def levelling(partition: int, *, turn: int, reachable: int = 0b111111, each: int = 3) -> list[tuple[int, int]]:
-    """Return who in the east levels a partition with whom in the west, so many repair turns after a return."""
+    """Return the (east, west) pairs that reconcile a partition, ``turn`` repair rounds after an outage."""
     sites = Sites.of({"east": each, "west": each})
     members = [Machine(name=name, client=name, peer=name, gossip=name, dc=dc) for name, dc in sites.dcs.items()]
     topology = Topology.first(members=members, partitions=16, replicas=sites.replicas)
@@ -135,7 +135,7 @@ def levelling(partition: int, *, turn: int, reachable: int = 0b111111, each: int
     return found
 
 
-def test_after_an_outage_one_owner_of_each_data_centre_levels_a_partition_with_the_other() -> None:
+def test_one_pair_of_owners_reconciles_each_partition_after_an_outage() -> None:
     for partition in range(16):
         (pair,) = levelling(partition, turn=4)
         (other,) = levelling(partition, turn=4, reachable=0b111111 & ~(1 << pair[1]))
@@ -143,15 +143,15 @@ def test_after_an_outage_one_owner_of_each_data_centre_levels_a_partition_with_t
         assert other[1] != pair[1]
 
 
-def test_all_copies_are_levelled_in_the_fifth_turn_and_then_in_each_sixth() -> None:
+def test_all_replica_pairs_reconcile_in_round_five_and_then_every_sixth() -> None:
     assert [len(levelling(5, turn=turn)) for turn in range(11)] == [0, 0, 0, 0, 1, 9, 0, 0, 0, 0, 0]
 
 
-def test_copies_without_others_near_them_are_levelled_at_once() -> None:
+def test_sole_replicas_of_their_data_centres_reconcile_at_once() -> None:
     assert [levelling(5, turn=turn, each=1) for turn in range(3)] == [[(0, 1)]] * 3
 
 
-def test_clients_ask_nodes_that_hold_data_where_any_would_do() -> None:
+def test_routing_prefers_nodes_that_hold_data() -> None:
     nodes = [(address, MemberId("kv", address)) for address in ("a", "b", "witness")]
     assert RoutingTable(1, nodes, [[0, 1], [1, 0]]).holders == ("a", "b")
     assert RoutingTable(1, nodes, [[0, 1], [1, 2]]).holders == ()

@@ -1,4 +1,4 @@
-"""A wrong configuration is refused by name, wherever it came from; a right one is complete."""
+"""The configuration loader names the source of each invalid setting and fills in the defaults."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def refusal(folder: Path, text: str, environ: Mapping[str, str] | None = None) -
     return message.replace(str(folder / "config.toml"), "FILE")
 
 
-def test_a_name_and_a_folder_make_a_cluster_of_one(tmp_path: Path) -> None:
+def test_name_and_data_dir_make_a_single_node_cluster(tmp_path: Path) -> None:
     config = load(tmp_path, MINIMAL)
     assert [member.name for member in config.members] == ["n1"]
     assert config.members[0].client == config.listen.client == "tcp://127.0.0.1:7400"
@@ -123,19 +123,19 @@ def test_the_environment_wins_over_the_file(tmp_path: Path) -> None:
     assert config.keyspaces["fresh"].r == 2
 
 
-def test_a_keyspace_of_the_environment_comes_beside_the_default(tmp_path: Path) -> None:
+def test_keyspace_from_the_environment_is_added_to_the_default(tmp_path: Path) -> None:
     for text in (MINIMAL, MINIMAL + "[keyspaces]\n"):
         keyspaces = load(tmp_path, text, {"KVBUS_KEYSPACES__CARTS__R": "1", "KVBUS_CLUSTER__REPLICAS": "3"}).keyspaces
         assert {name: keyspace.r for name, keyspace in keyspaces.items()} == {"default": 2, "carts": 1}
         assert list(load(tmp_path, text).keyspaces) == ["default"]
 
 
-def test_r_and_w_are_two_but_never_more_than_n(tmp_path: Path) -> None:
+def test_r_and_w_default_to_two_capped_at_n(tmp_path: Path) -> None:
     default = load(tmp_path, MINIMAL + "[cluster]\nreplicas = 1\n").keyspaces["default"]
     assert (default.n, default.r, default.w) == (1, 1, 1)
 
 
-def test_whom_to_join_may_come_from_the_environment(tmp_path: Path) -> None:
+def test_join_addresses_may_come_from_the_environment(tmp_path: Path) -> None:
     config = load(tmp_path, MINIMAL, {"KVBUS_CLUSTER__JOIN": '["tcp://a:7400", "tcp://b:7400"]'})
     assert config.join == ("tcp://a:7400", "tcp://b:7400")
 
@@ -213,7 +213,7 @@ def test_a_wrong_key_in_the_file_is_named(tmp_path: Path, text: str, message: st
     assert refusal(tmp_path, MINIMAL + text) == message
 
 
-def test_a_file_that_is_no_toml_is_named_with_the_place(tmp_path: Path) -> None:
+def test_invalid_toml_is_reported_with_its_position(tmp_path: Path) -> None:
     assert (
         refusal(tmp_path, "[node\n")
         == "FILE is not TOML: Expected ']' at the end of a table declaration (at line 1, column 6); fix it there"
@@ -240,7 +240,7 @@ def test_a_wrong_variable_is_named(tmp_path: Path, variable: str, value: str, pr
     assert refusal(tmp_path, MINIMAL, {variable: value}) == f"{variable} in the environment: {problem}"
 
 
-def test_a_missing_key_is_looked_for_in_the_file_and_the_environment(tmp_path: Path) -> None:
+def test_missing_key_error_names_the_file_and_the_variable(tmp_path: Path) -> None:
     message = refusal(tmp_path, "", {"KVBUS_NODE__NAME": "n1"})
     assert message == "FILE: [node] data_dir: is missing; add it, or set KVBUS_NODE__DATA_DIR"
 
@@ -250,14 +250,14 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         load_config(tmp_path / "nowhere.toml", {})
 
 
-def test_plain_text_beyond_this_machine_must_be_asked_for(tmp_path: Path) -> None:
+def test_plaintext_beyond_loopback_needs_the_insecure_flag(tmp_path: Path) -> None:
     text = MINIMAL + '[listen]\nclient = "tcp://0.0.0.0:7400"\n'
     assert "say [security] insecure = true" in refusal(tmp_path, text)
     assert load(tmp_path, text + "[security]\ninsecure = true\n").insecure
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "[::1]"])
-def test_this_machine_needs_no_leave(tmp_path: Path, host: str) -> None:
+def test_loopback_needs_no_insecure_flag(tmp_path: Path, host: str) -> None:
     load(tmp_path, MINIMAL + f'[listen]\nclient = "tcp://{host}:7400"\n')
 
 
@@ -267,12 +267,12 @@ def test_the_node_must_be_among_the_members(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("twice", ["n1", "tcp://a:1", "tcp://a:2"])
-def test_a_member_shares_neither_name_nor_address(tmp_path: Path, twice: str) -> None:
+def test_duplicate_member_name_or_address_is_rejected(tmp_path: Path, twice: str) -> None:
     other = {"n1": '"n3"', "tcp://a:1": '"tcp://c:1"', "tcp://a:2": '"tcp://c:2"'}[twice]
     assert f"{twice!r} stands there twice" in refusal(tmp_path, THREE.replace(other, f'"{twice}"'))
 
 
-def test_the_node_and_its_member_entry_agree_on_the_place(tmp_path: Path) -> None:
+def test_node_and_its_member_entry_must_have_the_same_data_centre(tmp_path: Path) -> None:
     message = refusal(tmp_path, THREE.replace('dc = "dc2"\n', 'dc = "dc1"\n', 1))
     assert message == "FILE: [node] dc: 'dc1' is not 'dc2' as in initial_members; make them equal"
 
@@ -284,7 +284,7 @@ def test_two_keyspaces_with_one_hash_are_refused(tmp_path: Path) -> None:
     )
 
 
-def test_nodes_of_one_cluster_agree_whatever_their_own_settings(tmp_path: Path) -> None:
+def test_agreement_ignores_per_node_settings(tmp_path: Path) -> None:
     one = load(tmp_path, THREE)
     other = load(
         tmp_path,
@@ -298,29 +298,29 @@ def test_nodes_of_one_cluster_agree_whatever_their_own_settings(tmp_path: Path) 
     ("before", "after"),
     [("128", "64"), ("dc1 = 2", "dc1 = 3"), ("Ledger", "ledger"), ("tcp://a:2", "tcp://a:9"), ('"r7"', '"r8"')],
 )
-def test_a_difference_that_matters_changes_the_agreement(tmp_path: Path, before: str, after: str) -> None:
+def test_cluster_wide_difference_changes_the_agreement(tmp_path: Path, before: str, after: str) -> None:
     assert load(tmp_path, THREE).agreement() != load(tmp_path, THREE.replace(before, after)).agreement()
 
 
 @pytest.mark.parametrize("setting", ["r = 2", "w = 2", 'availability = "always"', 'conflicts = "newest"'])
-def test_a_cp_keyspace_has_no_settings_of_quorums_and_conflicts(tmp_path: Path, setting: str) -> None:
+def test_cp_keyspace_rejects_quorum_and_conflict_settings(tmp_path: Path, setting: str) -> None:
     text = MINIMAL + f'[keyspaces.a]\nmode = "cp"\n{setting}\n'
     key = setting.partition(" ")[0]
     assert refusal(tmp_path, text).startswith(f"FILE: [keyspaces.a] {key}: a majority answers each read and write")
     load(tmp_path, text.replace('"cp"', '"ap"'))
 
 
-def test_the_effective_configuration_of_a_cp_keyspace_reads_back_as_itself(tmp_path: Path) -> None:
+def test_effective_configuration_of_a_cp_keyspace_round_trips(tmp_path: Path) -> None:
     config = load(tmp_path, MINIMAL + '[keyspaces.a]\nmode = "cp"\n')
     assert load(tmp_path, toml_text(config.effective())) == config
 
 
-def test_the_effective_configuration_reads_back_as_itself(tmp_path: Path) -> None:
+def test_effective_configuration_round_trips(tmp_path: Path) -> None:
     config = load(tmp_path, THREE)
     assert load(tmp_path, toml_text(config.effective())) == config
 
 
-def test_a_node_that_joins_may_get_its_settings_from_the_environment_and_shows_them(tmp_path: Path) -> None:
+def test_join_settings_from_the_environment_round_trip(tmp_path: Path) -> None:
     environ = {
         "KVBUS_CLUSTER__JOIN": '["tcp://a:1", "tcp://b:1"]', "KVBUS_NODE__HOST": "c",
         "KVBUS_LISTEN__CLIENT": "tcp://0.0.0.0:7400", "KVBUS_SECURITY__INSECURE": "true",
@@ -339,7 +339,7 @@ def test_text_that_toml_would_misread_is_escaped(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_a_file_that_windows_has_saved_is_read(tmp_path: Path, encoding: str, end: str) -> None:
+def test_windows_encodings_and_line_endings_are_read(tmp_path: Path, encoding: str, end: str) -> None:
     path = tmp_path / "n1.toml"
     path.write_bytes(f'[node]{end}name = "n1"{end}data_dir = "Käse"{end}'.encode(encoding))
     assert load_config(path, {}).data_dir == str(tmp_path / "Käse")

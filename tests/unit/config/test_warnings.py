@@ -1,4 +1,4 @@
-"""A configuration may be right and still not be meant: check-config and the start of a node say so."""
+"""check-config and a starting node warn about settings that are valid but probably mistakes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LISTEN = {"client": "tcp://127.0.0.1:7400", "peer": "tcp://127.0.0.1:7401", "gos
 
 
 def config(folder: Path, *, members: int = 3, cluster: str = "", **listen: str) -> NodeConfig:
-    """Return the configuration of n1 that listens at some other addresses than its entry says."""
+    """Return the configuration of n1. ``listen`` overrides its listen addresses but not its member entry."""
     entries = [
         ", ".join(
             [f'name = "n{n + 1}"', *(f'{key} = "{at.replace(":74", f":{74 + n}")}"' for key, at in LISTEN.items())]
@@ -39,26 +39,26 @@ def config(folder: Path, *, members: int = 3, cluster: str = "", **listen: str) 
     return load_config(path, {})
 
 
-def test_a_node_that_listens_where_its_entry_says_is_not_warned_of(tmp_path: Path) -> None:
+def test_matching_listen_address_causes_no_warning(tmp_path: Path) -> None:
     assert config_warnings(config(tmp_path)) == []
     assert config_warnings(config(tmp_path, peer="tcp://0.0.0.0:7401")) == []
 
 
 @pytest.mark.parametrize("peer", ["tcp://127.0.0.1:7409", "tcp://0.0.0.0:7409", "tcp://10.0.0.1:7401"])
-def test_a_node_that_listens_elsewhere_than_its_entry_says_is_told_both_addresses(tmp_path: Path, peer: str) -> None:
+def test_mismatched_listen_address_warning_names_both_addresses(tmp_path: Path, peer: str) -> None:
     (warning,) = config_warnings(config(tmp_path, peer=peer))
     assert peer in warning
     assert LISTEN["peer"] in warning
 
 
-def test_members_are_not_sent_to_an_address_at_which_one_can_only_listen(tmp_path: Path) -> None:
+def test_wildcard_member_address_causes_a_warning(tmp_path: Path) -> None:
     everywhere = config(tmp_path).members[1]
     found = replace(config(tmp_path), members=(config(tmp_path).members[0], replace(everywhere, peer="tcp://*:7411")))
     (warning,) = [warning for warning in config_warnings(found) if "listen;" in warning]
     assert "tcp://*:7411" in warning
 
 
-def test_more_copies_than_members_are_not_counted_and_warned_of(tmp_path: Path) -> None:
+def test_replication_factor_above_the_member_count_is_capped_with_a_warning(tmp_path: Path) -> None:
     found = config(tmp_path, cluster="replicas = 5")
     assert found.keyspaces["default"].n == 3
     (warning,) = config_warnings(found)
@@ -66,7 +66,7 @@ def test_more_copies_than_members_are_not_counted_and_warned_of(tmp_path: Path) 
     assert "members for 3" in warning
 
 
-def test_a_node_alone_with_the_usual_settings_is_not_warned_of(tmp_path: Path) -> None:
+def test_single_node_with_defaults_causes_no_warning(tmp_path: Path) -> None:
     assert config_warnings(config(tmp_path, members=1)) == []
 
 
@@ -79,7 +79,7 @@ def test_a_node_alone_with_the_usual_settings_is_not_warned_of(tmp_path: Path) -
         ({"east": 1, "west": 1, "north": 1}, False, None),
     ],
 )
-def test_what_the_loss_of_a_data_centre_means_is_told(
+def test_warning_if_losing_a_data_centre_loses_the_cp_majority(
     tmp_path: Path, replicas: dict[str, int], witness: bool, warning: str | None
 ) -> None:
     plain = config(tmp_path, members=6)
@@ -92,7 +92,7 @@ def test_what_the_loss_of_a_data_centre_means_is_told(
     assert [line[: len(warning or "")] for line in found] == ([] if warning is None else [warning])
 
 
-def test_a_data_centre_whose_members_hold_nothing_is_told(tmp_path: Path) -> None:
+def test_data_centre_without_replicas_causes_a_warning(tmp_path: Path) -> None:
     plain = config(tmp_path, members=3)
     members = tuple(replace(member, dc=dc) for member, dc in zip(plain.members, ("east", "east", "west"), strict=True))
     (warning,) = config_warnings(replace(plain, members=members, replicas={"east": 2}))

@@ -1,4 +1,4 @@
-"""Dashboards and alerts: made by their script, understood by Prometheus, each alert with a test and a runbook."""
+"""Dashboards match their generator, Prometheus accepts their queries, and each alert has a test and a runbook."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.tidy.tree import CHECKOUT
 
 
 def promtool(*arguments: str) -> None:
-    """Run promtool; skip where there is none."""
+    """Run promtool, or skip the test if it is not installed."""
     done = subprocess.run([need_promtool(), *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_dashboards_are_what_their_script_makes() -> None:
+def test_dashboards_match_their_generator() -> None:
     made = {path.name: path.read_text(encoding="utf-8") for path in dashboards.FOLDER.glob("*.json")}
     assert made == dashboards.files(), "run make dashboards"
 
@@ -43,11 +43,11 @@ def test_a_dashboard_shows_one_cluster() -> None:
         assert not choices["cluster"]["multi"]
         assert not choices["cluster"]["includeAll"]
         assert 'cluster="$cluster"' in choices["instance"]["query"]
-        # Without a value of its own, "All" stands for what the query finds.
+        # Without a custom value, "All" expands to the results of the query.
         assert "allValue" not in choices["instance"]
 
 
-def test_a_dashboard_begins_with_the_data_source_that_is_provisioned() -> None:
+def test_dashboard_defaults_to_the_provisioned_data_source() -> None:
     provisioned = YAML(typ="safe").load(FOLDER / "provisioning" / "datasources" / "kvbus.yaml")["datasources"]
     for text in dashboards.files().values():
         choices = {each["name"]: each for each in json.loads(text)["templating"]["list"]}
@@ -63,14 +63,14 @@ def test_prometheus_reads_the_configuration() -> None:
     promtool("check", "config", str(FOLDER / "prometheus.yml"))
 
 
-def test_prometheus_understands_every_panel(tmp_path: Path) -> None:
+def test_prometheus_accepts_every_panel_query(tmp_path: Path) -> None:
     rules = "".join(f"  - record: panel\n    expr: >-\n      {each}\n" for each in panel_expressions("5m"))
     (tmp_path / "rules.yml").write_text(f"groups:\n- name: panels\n  rules:\n{rules}", encoding="utf-8")
     promtool("check", "rules", str(tmp_path / "rules.yml"))
 
 
 @pytest.mark.parametrize("alert", ALERTS)
-def test_each_alert_has_a_test_and_says_what_to_do(alert: str) -> None:
+def test_each_alert_has_a_test_and_a_runbook(alert: str) -> None:
     assert f'alertname="{alert}"' in (FOLDER / "rules_test.yml").read_text(encoding="utf-8")
     assert f"runbook: docs/OPERATING.md#{alert.lower()}\n" in RULES.read_text(encoding="utf-8")
     operating = (CHECKOUT / "docs" / "OPERATING.md").read_text(encoding="utf-8")

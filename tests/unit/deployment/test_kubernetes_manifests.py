@@ -1,4 +1,4 @@
-"""The manifests in kubernetes/: as Kubernetes wants them, and with settings that a node takes."""
+"""The manifests in kubernetes/ match the Kubernetes schemas and contain valid node settings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VERSIONS = ("1.27", "1.33")
 
 
 def validator() -> Any:
-    """Return the package that has Kubernetes' own schemas; only CI installs it for all tests."""
+    """Return the package that has the Kubernetes schemas, or skip the test. Only CI installs it by default."""
     try:
         return import_module("kubernetes_validate")
     except ModuleNotFoundError:
@@ -50,12 +50,12 @@ def environment(container: dict[str, Any]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_kubernetes_takes_every_manifest(version: str) -> None:
+def test_every_manifest_matches_the_kubernetes_schemas(version: str) -> None:
     for each in documents():
         validator().validate(each, version, strict=True)
 
 
-def test_a_wrong_key_is_found() -> None:
+def test_unknown_manifest_key_is_detected() -> None:
     wrong = of_kind("StatefulSet")
     wrong["spec"]["replica"] = 3
     with pytest.raises(validator().ValidationError):
@@ -63,7 +63,7 @@ def test_a_wrong_key_is_found() -> None:
 
 
 @pytest.mark.parametrize(("pod", "members", "join"), [("kvbus-0", 3, 0), ("kvbus-2", 3, 0), ("kvbus-3", 1, 3)])
-def test_each_pod_has_settings_that_a_node_takes(pod: str, members: int, join: int) -> None:
+def test_each_pod_has_valid_node_settings(pod: str, members: int, join: int) -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
     variables = environment(container)
     (script,) = container["args"]
@@ -95,7 +95,7 @@ def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map(
     ]
 
 
-def test_the_controller_is_started_with_options_that_there_are() -> None:
+def test_controller_is_started_with_valid_options() -> None:
     container = of_kind("Deployment")["spec"]["template"]["spec"]["containers"][0]
     told = subprocess.run(
         [*container["command"], *container["args"], "--help"],

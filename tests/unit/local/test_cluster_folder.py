@@ -1,4 +1,4 @@
-"""A local cluster's folder: it can be moved and copied, and keeps its settings where new ones are given."""
+"""A local cluster's folder can be moved and copied, and new settings are merged with its existing ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BASE_PORT = 21_900
 
 
 def make(folder: Path, extra: str | None = None, *, mode: str | None = None, nodes: int = 2) -> list[LocalNode]:
-    """Write the files of a cluster as ``kvbus cluster up`` does, also over those that are there."""
+    """Write a cluster's files as ``kvbus cluster up`` does, updating any that exist."""
     planned = [planned_node(folder, number, BASE_PORT) for number in range(nodes)]
     file = folder.parent / "extra.toml"
     file.write_text(extra or "")
@@ -36,12 +36,12 @@ def make(folder: Path, extra: str | None = None, *, mode: str | None = None, nod
 
 
 def data_dirs(folder: Path) -> list[str]:
-    """Return where the nodes of a folder would keep their data if they were started."""
+    """Return the data directories that the folder's nodes would use if they were started."""
     return [load_config(Path(node.config), {}).data_dir for node in settled(ClusterFolder(folder))]
 
 
 def as_written_before(folder: Path, nodes: list[LocalNode]) -> None:
-    """Name the data directories by their whole paths, as earlier versions did."""
+    """Rewrite the data directories as absolute paths, as earlier versions wrote them."""
     for node in nodes:
         config = Path(node.config)
         config.write_text(config.read_text().replace('"data"', f'"{node.data_dir}"'))
@@ -75,7 +75,7 @@ def test_a_folder_can_be_moved(tmp_path: Path, is_old: bool) -> None:
     assert data_dirs(tmp_path / "moved") == [str(tmp_path / "moved" / name / "data") for name in ("n1", "n2")]
 
 
-def test_a_copys_node_is_refused_where_it_would_use_the_originals_data(tmp_path: Path) -> None:
+def test_copied_node_that_would_use_the_originals_data_is_rejected(tmp_path: Path) -> None:
     (node,) = make(tmp_path / "first", nodes=1)
     config = Path(node.config)
     config.write_text(config.read_text().replace('"data"', f'"{tmp_path}/fast"'))
@@ -86,7 +86,7 @@ def test_a_copys_node_is_refused_where_it_would_use_the_originals_data(tmp_path:
     assert data_dirs(tmp_path / "copy") == [str(tmp_path / "fast")]
 
 
-def test_a_running_node_is_known_after_a_move_and_by_other_names_but_not_in_a_copy(tmp_path: Path) -> None:
+def test_running_node_is_recognised_after_a_move_or_symlink_but_not_in_a_copy(tmp_path: Path) -> None:
     (node,) = make(tmp_path / "first", nodes=1)
     (tmp_path / "link").symlink_to(tmp_path / "first")
     with running(node) as pid:
@@ -125,7 +125,7 @@ def test_a_new_file_of_settings_drops_no_keyspace_and_changes_no_mode(tmp_path: 
     assert config.keyspaces["carts"].r == 1
 
 
-def test_of_settings_in_two_files_the_newer_counts_and_all_others_stay(tmp_path: Path) -> None:
+def test_newer_settings_override_older_ones_and_the_rest_are_kept(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     make(folder, "[limits]\nvalue_bytes = 65536\nsiblings = 7\n[keyspaces.carts]\nr = 1\nw = 1\n")
     make(folder, '[limits]\nsiblings = 9\n[storage]\ncompression = "zstd"\n[keyspaces.carts]\nmode = "ap"\nr = 2\n')
@@ -135,7 +135,7 @@ def test_of_settings_in_two_files_the_newer_counts_and_all_others_stay(tmp_path:
         assert (config.keyspaces["carts"].r, config.keyspaces["carts"].w) == (2, 1)
 
 
-def test_replicas_of_data_centres_are_one_setting(tmp_path: Path) -> None:
+def test_replicas_table_is_replaced_as_a_whole(tmp_path: Path) -> None:
     (node,) = make(tmp_path / "c", nodes=1)
     file = Path(node.config)
     file.write_text(file.read_text().replace("replicas = 1", "replicas = { dc1 = 1, dc2 = 1 }"))
@@ -156,7 +156,7 @@ def test_the_mode_of_the_command_line_wins_over_the_files(tmp_path: Path) -> Non
     assert load_config(tmp_path / "c/n1/config.toml", {}).keyspaces["default"].mode == "cp"
 
 
-def test_a_file_that_one_node_cannot_take_changes_none(tmp_path: Path) -> None:
+def test_settings_invalid_for_one_node_change_no_files(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     make(folder, "[limits]\nsiblings = 7\n")
     second = folder / "n2/config.toml"
@@ -175,7 +175,7 @@ def test_a_new_cluster_whose_file_is_wrong_leaves_no_folder(tmp_path: Path) -> N
     assert not folder.exists()
 
 
-def test_a_full_disk_is_told_with_the_file_that_has_no_room(tmp_path: Path) -> None:
+def test_full_disk_error_names_the_file(tmp_path: Path) -> None:
     (tmp_path / "c/n1").mkdir(parents=True)
     (tmp_path / "c/n1/config.toml.new").symlink_to("/dev/full")
     with pytest.raises(OSError, match="No space left on device") as told:
@@ -183,7 +183,7 @@ def test_a_full_disk_is_told_with_the_file_that_has_no_room(tmp_path: Path) -> N
     assert told.value.filename == str(tmp_path / "c/n1/config.toml.new")
 
 
-def test_commands_change_a_cluster_one_after_the_other(tmp_path: Path) -> None:
+def test_concurrent_changes_to_a_cluster_are_serialised(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     nodes = make(folder, nodes=30)
 
@@ -197,7 +197,7 @@ def test_commands_change_a_cluster_one_after_the_other(tmp_path: Path) -> None:
     assert [node.pid for node in ClusterFolder(folder).nodes()] == list(range(len(nodes)))
 
 
-def test_who_waits_for_a_folder_that_goes_makes_it_anew(tmp_path: Path) -> None:
+def test_lock_waiter_recreates_a_removed_folder(tmp_path: Path) -> None:
     folder = tmp_path / "c"
 
     def make_file(number: int) -> None:
@@ -211,7 +211,7 @@ def test_who_waits_for_a_folder_that_goes_makes_it_anew(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_that_editors_on_windows_have_saved_are_read(tmp_path: Path, encoding: str) -> None:
+def test_windows_encodings_and_line_endings_are_read(tmp_path: Path, encoding: str) -> None:
     folder = tmp_path / "c"
     nodes = make(folder, "[limits]\nsiblings = 7\n")
     as_written_before(folder, nodes)
@@ -227,14 +227,14 @@ def test_files_that_editors_on_windows_have_saved_are_read(tmp_path: Path, encod
     assert (limits.siblings, limits.pending_ops) == (7, 9)
 
 
-def test_a_node_is_known_from_its_first_moment(tmp_path: Path) -> None:
+def test_node_is_recognised_immediately_after_it_is_spawned(tmp_path: Path) -> None:
     (node,) = make(tmp_path / "first", nodes=1)
     for _ in range(30):
         with running(node) as pid:
             assert replace(node, pid=pid).is_running()
 
 
-def test_an_ended_process_and_a_thread_of_the_kernel_are_no_nodes_without_a_wait(tmp_path: Path) -> None:
+def test_zombie_and_kernel_thread_are_ruled_out_without_waiting(tmp_path: Path) -> None:
     (node,) = make(tmp_path / "first", nodes=1)
     began = monotonic()
     with subprocess.Popen([sys.executable, "-c", "", node.config]) as process:
@@ -245,7 +245,7 @@ def test_an_ended_process_and_a_thread_of_the_kernel_are_no_nodes_without_a_wait
     assert monotonic() < began + 5
 
 
-def test_new_settings_leave_whom_a_file_names_as_long_as_the_ports_stay(tmp_path: Path) -> None:
+def test_new_settings_keep_members_and_join_if_the_ports_are_unchanged(tmp_path: Path) -> None:
     nodes = make(tmp_path / "c")
     joined = planned_node(tmp_path / "c", 2, BASE_PORT)
     Path(joined.data_dir).mkdir(parents=True)
@@ -261,7 +261,7 @@ def test_new_settings_leave_whom_a_file_names_as_long_as_the_ports_stay(tmp_path
     assert configs[2].join == (nodes[0].client,)
 
 
-def test_commands_find_the_key_of_a_local_cluster_or_leave_it_to_the_user(tmp_path: Path) -> None:
+def test_local_clusters_admin_key_is_found_if_it_exists(tmp_path: Path) -> None:
     place, keys = ClusterFolder(tmp_path / "first"), tmp_path / "keys"
     make(place.folder)
     make_cluster(keys)

@@ -1,4 +1,4 @@
-"""Starting a local cluster: what fails in the middle leaves no process behind."""
+"""Starting a local cluster. A failure partway through leaves no process running."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvbus.local.config_files import write_configs
 from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
 
 
-def test_a_cluster_that_cannot_be_noted_leaves_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_write_the_cluster_file_leaves_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(node: LocalNode) -> launch.Started:
@@ -37,7 +37,7 @@ def test_a_cluster_that_cannot_be_noted_leaves_no_process(tmp_path: Path, monkey
     assert None not in [process.poll() for process in processes]
 
 
-def test_of_two_commands_that_start_a_node_at_once_one_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_starts_of_a_node_spawn_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = planned_node(tmp_path, 0, 21_900)
     write_configs([planned], mode=None, extra=None, environ={})
     ClusterFolder(tmp_path).write([planned])
@@ -59,7 +59,7 @@ def test_of_two_commands_that_start_a_node_at_once_one_does(tmp_path: Path, monk
             process.communicate()
 
 
-def test_a_new_directory_that_nobody_is_there_to_accept_is_told_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_directory_without_a_peer_to_accept_it_fails_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     node = LocalNode(name="n1", client="", peer="", gossip="", http="", pid=0, config="", data_dir="")
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         answer = {"ready": False, "members": {"n1": "up", "n2": "down"}, "reasons": {"not_accepted": "it is new"}}
@@ -69,7 +69,7 @@ def test_a_new_directory_that_nobody_is_there_to_accept_is_told_soon(monkeypatch
             launch.wait_until_ready([launch.Started(node, process, 0)], [], lambda ready, count: None)
 
 
-def test_a_log_that_is_full_goes_on_as_the_old_one_and_the_new_one_says_why_a_node_ended(tmp_path: Path) -> None:
+def test_full_log_is_rotated_and_the_exit_reason_is_still_reported(tmp_path: Path) -> None:
     node = planned_node(tmp_path, 0, 21900)
     node.folder.mkdir()
     Path(node.config).write_text(f'[node]\nname = "n1"\ndata_dir = "{node.data_dir}"\n')
@@ -81,9 +81,7 @@ def test_a_log_that_is_full_goes_on_as_the_old_one_and_the_new_one_says_why_a_no
     assert {each.name for each in node.folder.iterdir()} == {"config.toml", "log", "log.old"}
 
 
-def test_ports_that_the_system_gives_to_outgoing_connections_are_known(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ephemeral_port_range_is_detected_and_avoided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "range").write_text("7000\t8000\n")
     monkeypatch.setattr(ports, "_OUTGOING", tmp_path / "range")
     assert ports.reaches_outgoing(range(6970, 7000)) is ports.reaches_outgoing(range(8001, 8031)) is None
@@ -91,8 +89,6 @@ def test_ports_that_the_system_gives_to_outgoing_connections_are_known(
     assert ports.free_base_port(3) > 8000
 
 
-def test_a_system_that_does_not_tell_its_outgoing_ports_gets_no_warning(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unknown_ephemeral_port_range_causes_no_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_OUTGOING", tmp_path / "none")
     assert ports.reaches_outgoing(range(40_000, 40_010)) is None

@@ -1,4 +1,4 @@
-"""Processes that kvbus starts: what lies in the current folder is nothing to them."""
+"""Processes that kvbus starts do not import modules from the current directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
 
 @pytest.fixture
 def strange_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Be in a folder whose files have the names of modules."""
+    """Change to a directory whose files shadow standard library modules."""
     for name in ("queue", "types", "select", "signal"):
         (tmp_path / f"{name}.py").write_text("jobs = []")
     monkeypatch.chdir(tmp_path)
@@ -43,20 +43,20 @@ def test_a_worker_imports_nothing_from_the_current_folder(strange_folder: Path) 
     assert (done.stdout, done.stderr) == (b"7\n", b"")
 
 
-def test_a_checkout_that_is_the_current_folder_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkout_in_the_current_directory_is_added_to_pythonpath(monkeypatch: pytest.MonkeyPatch) -> None:
     root = Path(kvbus.__file__).parents[1]
     monkeypatch.setenv("PYTHONPATH", "modes")
     monkeypatch.chdir(root)
     assert module_environment()["PYTHONPATH"] == f"modes{os.pathsep}{root}"
 
 
-# Where warnings are errors, a socket that is left open is never closed, and its context waits for it for ever.
+# If warnings are errors, a leaked socket is never closed and its context waits for it for ever.
 @pytest.mark.timeout(20)
 def test_addresses_are_checked_without_a_socket_left_open() -> None:
     check_addresses({"client": "tcp://127.0.0.1:*", "peer": "tcp://127.0.0.1:*"})
 
 
-def test_nobody_is_warned_of_a_node_that_outlives_its_command() -> None:
+def test_detached_process_causes_no_resource_warning() -> None:
     process = DetachedProcess([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     pid, pipe = process.pid, process.stdin
     assert pipe is not None

@@ -1,4 +1,4 @@
-"""Whom a node asks before it starts: members that it is yet to join, or that would look for it elsewhere."""
+"""A starting node contacts the members if it has not joined yet or if its address has changed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FIRST = NodeConfig(
 
 
 class Members:
-    """Stands for the running cluster, which takes in whoever asks; ``asked`` has whom and with which vote."""
+    """A fake running cluster that accepts every join. ``asked`` records the addresses and voter of each request."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.document = weighed(topology_of(FIRST, None).state, "n1", 2.0)
@@ -48,7 +48,7 @@ def start(disk: MemoryDisk, config: NodeConfig, members: Members) -> DataDirecto
     return DataDirectory(disk, config, lambda event, fields: None, wall_ms=WALL_MS, join=members.take_in)
 
 
-def test_a_node_that_has_moved_asks_again_and_keeps_its_votes() -> None:
+def test_node_with_a_new_address_joins_again_as_the_same_voter() -> None:
     disk, joining = MemoryDisk(), replace(FIRST, members=(member("n3"),), join=("tcp://n1:1",))
     members = Members(joining)
     assert start(disk, joining, members).kept.voter == "new"
@@ -63,7 +63,7 @@ def test_a_node_that_has_moved_asks_again_and_keeps_its_votes() -> None:
 
 
 @pytest.mark.parametrize("place", ["", "b"])
-def test_a_founder_that_has_moved_asks_the_members_that_it_knows(place: str) -> None:
+def test_founder_with_a_new_address_contacts_the_known_members(place: str) -> None:
     disk, members = MemoryDisk(), Members(FIRST)
     before = start(disk, FIRST, members)
     before.save_topology(replace(before.kept, document=members.document))
@@ -71,7 +71,7 @@ def test_a_founder_that_has_moved_asks_the_members_that_it_knows(place: str) -> 
     assert [addresses for addresses, _ in members.asked] == [["tcp://n1:1", "tcp://n2:1"]] * bool(place)
 
 
-def test_a_member_that_comes_back_keeps_the_weight_that_the_cluster_gave_it() -> None:
+def test_returning_member_keeps_its_assigned_weight() -> None:
     document = weighed(topology_of(FIRST, None).state, "n3", 2.0)
     after = joined(document, member("n3", "b"), "another")
     assert after.entries[2].member == replace(member("n3", "b"), weight=2.0)

@@ -1,4 +1,4 @@
-"""Who a data directory belongs to: incarnations, the handed-on lease, and directories that are somebody else's."""
+"""The identity of a data directory: incarnations, hold handover, and directories that belong to other nodes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_every_start_raises_the_incarnation_and_keeps_the_id() -> None:
     assert first.node_id == second.node_id
 
 
-def test_incarnations_are_the_quarter_minutes_since_2025_until_a_peer_has_accepted_the_node_and_then_count_on() -> None:
+def test_incarnation_follows_the_clock_until_joined_and_then_increments() -> None:
     disk = MemoryDisk()
     for units, incarnation in ((1000, 1000), (5000, 5000), (2, 5001), (6000, 6000), (7000, 6001), (2, 6002)):
         started = identity_on(disk).start("demo", "n1", "three", YEAR_2025_MS + units * UNIT_MS + 999)
@@ -44,7 +44,7 @@ def test_incarnations_are_the_quarter_minutes_since_2025_until_a_peer_has_accept
             identity_on(disk).save(replace(started, joined=True))
 
 
-def test_an_emptied_directory_begins_above_all_the_starts_that_it_had_at_most_four_a_minute() -> None:
+def test_emptied_directory_starts_above_its_earlier_incarnations() -> None:
     lost = MemoryDisk()
     used = [identity_on(lost).start("demo", "n1", "three", NOW_MS + n * UNIT_MS).incarnation for n in range(5)]
     again = identity_on(MemoryDisk()).start("demo", "n1", "three", NOW_MS + 5 * UNIT_MS)
@@ -52,7 +52,7 @@ def test_an_emptied_directory_begins_above_all_the_starts_that_it_had_at_most_fo
 
 
 @pytest.mark.parametrize("wall_ms", [0, YEAR_2025_MS - 1, YEAR_2025_MS + (UNIT_MS << 26)])
-def test_a_new_directory_is_not_made_by_a_clock_that_must_be_wrong(wall_ms: int) -> None:
+def test_implausible_clock_cannot_create_a_new_directory(wall_ms: int) -> None:
     disk = MemoryDisk()
     with pytest.raises(ConfigError, match="clock"):
         identity_on(disk).start("demo", "n1", "three", wall_ms)
@@ -62,7 +62,7 @@ def test_a_new_directory_is_not_made_by_a_clock_that_must_be_wrong(wall_ms: int)
     identity_on(disk).start("demo", "n1", "three", wall_ms)
 
 
-def test_a_hold_is_handed_on_once() -> None:
+def test_hold_is_handed_over_only_once() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
     identity_on(disk).save(replace(identity, hold_floor=7, known={"n2": Known("x", 3)}))
@@ -90,7 +90,7 @@ def test_a_directory_of_another_cluster_node_or_layout_is_refused(
     assert identity_on(disk).start("demo", "n1", "three", NOW_MS).incarnation == before.incarnation + 1
 
 
-def test_a_directory_with_strange_files_or_broken_papers_is_refused() -> None:
+def test_directory_with_foreign_files_or_a_corrupt_identity_is_rejected() -> None:
     disk = MemoryDisk()
     disk.replace("something", b"else")
     with pytest.raises(ConfigError, match="its own data directory"):
@@ -101,7 +101,7 @@ def test_a_directory_with_strange_files_or_broken_papers_is_refused() -> None:
         identity_on(disk).start("demo", "n1", "three", NOW_MS)
 
 
-def test_a_first_start_that_was_cut_short_anywhere_can_be_made_again() -> None:
+def test_first_start_can_be_repeated_after_a_crash_at_any_step() -> None:
     disk, images = MemoryDisk(), list[MemoryDisk]()
     disk.on_step = lambda: images.extend([disk.kill(), *disk.images()])
     identity_on(disk).start("demo", "n1", "three", NOW_MS)
@@ -110,7 +110,7 @@ def test_a_first_start_that_was_cut_short_anywhere_can_be_made_again() -> None:
         identity_on(image).start("demo", "n1", "three", NOW_MS)
 
 
-def test_no_flipped_bit_of_the_papers_changes_what_they_say() -> None:
+def test_bit_flip_in_the_identity_file_is_detected_or_harmless() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
     identity_on(disk).save(replace(identity, hold_floor=7, hold_lsn=9, known={"n2": Known("x", 3)}))
@@ -125,7 +125,7 @@ def test_no_flipped_bit_of_the_papers_changes_what_they_say() -> None:
             assert identity_on(disk).start("demo", "n1", "three", NOW_MS) == expected
         except (ConfigError, CorruptionError):
             refused += 1
-    # The others are white space, or make the check's name another one.
+    # The remaining flips affect white space or the name of the checksum field.
     assert refused > 6 * len(data)
 
 
@@ -142,7 +142,7 @@ def test_no_flipped_bit_of_the_papers_changes_what_they_say() -> None:
         ("known", '{"n2": ["x", true]}'),
     ],
 )
-def test_papers_that_say_what_cannot_be_are_refused(name: str, value: str) -> None:
+def test_identity_file_with_impossible_values_is_rejected(name: str, value: str) -> None:
     disk = MemoryDisk()
     identity_on(disk).start("demo", "n1", "three", NOW_MS)
     fields = json.loads(disk.read("node.json"))
@@ -155,9 +155,7 @@ def test_papers_that_say_what_cannot_be_are_refused(name: str, value: str) -> No
 
 @pytest.mark.parametrize("starts_since", [1, 5, 60])
 @pytest.mark.parametrize("minutes_since", [0, 10_000])
-def test_a_copy_put_in_the_directorys_place_begins_above_it_and_takes_over_no_hold(
-    starts_since: int, minutes_since: int
-) -> None:
+def test_restored_copy_gets_a_higher_incarnation_and_no_hold(starts_since: int, minutes_since: int) -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
     identity_on(disk).save(replace(identity, hold_floor=7))
@@ -171,7 +169,7 @@ def test_a_copy_put_in_the_directorys_place_begins_above_it_and_takes_over_no_ho
     assert again.incarnation == restored.incarnation + 1
 
 
-def test_a_copy_is_not_started_by_a_clock_that_must_be_wrong() -> None:
+def test_implausible_clock_cannot_start_a_copy() -> None:
     disk = MemoryDisk()
     identity_on(disk).start("demo", "n1", "three", NOW_MS)
     disk.stamped = "another directory"
@@ -180,7 +178,7 @@ def test_a_copy_is_not_started_by_a_clock_that_must_be_wrong() -> None:
 
 
 class Life:
-    """A directory, its clock and the one copy of it; ``used`` are the incarnations that a node has served with."""
+    """A directory, its clock and one backup copy. ``used`` lists the incarnations that the node has run with."""
 
     def __init__(self) -> None:
         self.now_ms = NOW_MS
@@ -208,7 +206,7 @@ class Life:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_incarnation_is_used_twice_whatever_copies_and_starts_there_are(seed: int) -> None:
+def test_no_incarnation_is_reused_across_restores_and_restarts(seed: int) -> None:
     random, life = Random(seed), Life()
     for _ in range(random.choice([20, 150])):
         if random.random() < 0.1:
@@ -219,7 +217,7 @@ def test_no_incarnation_is_used_twice_whatever_copies_and_starts_there_are(seed:
     assert len(set(life.used)) == len(life.used)
 
 
-def test_waits_are_for_copies_and_for_starts_in_bursts_alone() -> None:
+def test_start_waits_only_after_a_burst_of_restarts() -> None:
     disk, waits = MemoryDisk(), list[float]()
     for _ in range(257):
         identity_on(disk).start("demo", "n1", "three", NOW_MS, waits.append)
@@ -247,7 +245,7 @@ def test_a_keyspace_with_data_keeps_its_mode() -> None:
     assert file.keep_modes(again, {"default": "cp", "ledger": "ap"}, lambda name: False).modes == {"default": "cp"}
 
 
-def test_a_start_that_a_full_disk_refused_makes_no_copy_of_the_directory(tmp_path: Path) -> None:
+def test_failed_start_on_a_full_disk_does_not_mark_the_directory_as_a_copy(tmp_path: Path) -> None:
     with closing(OsDisk(tmp_path)) as disk:
         before = identity_on(disk).start("demo", "n1", "three", NOW_MS)
         limits = resource.getrlimit(resource.RLIMIT_FSIZE)

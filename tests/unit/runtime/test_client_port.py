@@ -1,4 +1,4 @@
-"""The clients' port: replies that nobody reads, requests that nobody has time for."""
+"""Backpressure on the client port: unread replies and floods of requests."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ MIB = 1 << 20
 
 
 class Tracker:
-    """ZeroMQ's word on one message."""
+    """A fake ZeroMQ ``MessageTracker``."""
 
     def __init__(self) -> None:
         self.done = False
 
 
 class Router:
-    """A ROUTER whose clients read when the test says so. ``waiting`` holds the frames of one message to receive."""
+    """A fake ROUTER socket whose clients read on demand. ``waiting`` holds the frames of one incoming message."""
 
     def __init__(self) -> None:
         self.copy_threshold = 0
@@ -77,7 +77,7 @@ class Connections:
 
 
 class Room:
-    """A port, and what its clients were told."""
+    """A client port with a fake socket that records the replies."""
 
     def __init__(self) -> None:
         self.router = Router()
@@ -86,7 +86,7 @@ class Room:
         self.port = ClientPort(self.router, self.intake, 4 * MIB, Metrics(), self.connections)
 
     def reply(self, size: int, kind: str = "get", client: bytes = b"one") -> str:
-        """Send a reply with ``size`` bytes; return what became of it."""
+        """Send a reply of ``size`` bytes and return "ok", the error code or "dropped"."""
         call = Call(self.connections.origin(client), 7, kind, kind, 1, False)
         call.tokens[0] = bytes(size)
         before = len(self.router.sent)
@@ -97,7 +97,7 @@ class Room:
         return "ok" if reply["ok"] else str(cast("dict[str, object]", reply["error"])["code"])
 
     def ask(self, op: str, client: bytes = b"one", **fields: object) -> str:
-        """Let a request arrive; return "begun", the code that it is refused with, or "dropped"."""
+        """Deliver a request and return "begun", the error code or "dropped"."""
         self.router.waiting = [client, dumps({"id": 7, "op": op, "key": b"k", **fields})]
         before, tick = len(self.router.sent), Tick(0.0, 0)
         self.port.receive()
@@ -122,7 +122,7 @@ def test_reads_are_refused_at_16_mib_of_unread_replies_whatever_their_size() -> 
         assert len(room.router.trackers) < 70
 
 
-def test_one_reply_is_let_through_whatever_its_size() -> None:
+def test_single_reply_of_any_size_is_sent() -> None:
     room = Room()
     assert [room.reply(size) for size in (3000, 20 * MIB, MIB)] == ["ok", "ok", "overloaded"]
     room.router.read_all()
@@ -139,7 +139,7 @@ def test_a_client_that_reads_again_is_served_again() -> None:
         assert {room.reply(MIB) for _ in range(10)} == {"ok"}
 
 
-def test_a_client_that_leaves_too_much_unread_has_no_reads_done_until_half_of_it_is_gone() -> None:
+def test_slow_readers_gets_are_rejected_until_half_its_backlog_is_read() -> None:
     room = Room()
     assert room.ask("get") == "begun"
     while room.reply(2 * MIB) == "ok":
@@ -154,7 +154,7 @@ def test_a_client_that_leaves_too_much_unread_has_no_reads_done_until_half_of_it
     assert room.ask("get") == "begun"
 
 
-def test_a_client_that_has_no_room_for_a_refusal_is_asked_again_when_it_has_read() -> None:
+def test_client_with_a_full_socket_is_served_again_after_it_reads() -> None:
     room = Room()
     room.router.refusal = zmq.EAGAIN
     assert room.reply(10) == "dropped"
@@ -164,7 +164,7 @@ def test_a_client_that_has_no_room_for_a_refusal_is_asked_again_when_it_has_read
     assert (room.ask("get"), room.ask("get")) == ("overloaded", "begun")
 
 
-def test_who_takes_nothing_and_goes_on_asking_is_told_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_client_stops_receiving_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
     room = Room()
     while room.reply(2 * MIB) == "ok":
         pass
@@ -176,7 +176,7 @@ def test_who_takes_nothing_and_goes_on_asking_is_told_no_more(monkeypatch: pytes
     assert (room.ask("get"), room.ask("get")) == ("overloaded", "begun")
 
 
-def test_replies_that_were_not_sent_are_not_waited_for() -> None:
+def test_unsent_replies_do_not_count_as_unread() -> None:
     for refusal in (zmq.EHOSTUNREACH, zmq.EAGAIN):
         room = Room()
         room.router.refusal = refusal
@@ -186,7 +186,7 @@ def test_replies_that_were_not_sent_are_not_waited_for() -> None:
         assert {room.reply(MIB) for _ in range(10)} == {"ok"}
 
 
-def test_clients_that_went_are_forgotten_and_those_that_owe_are_not() -> None:
+def test_client_with_unread_replies_stays_tracked_among_many_others() -> None:
     room = Room()
     while room.reply(MIB, client=b"owing") == "ok":
         pass
@@ -196,7 +196,7 @@ def test_clients_that_went_are_forgotten_and_those_that_owe_are_not() -> None:
 
 
 def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool = False) -> list[object]:
-    """Send requests at once, let the port have its turns, and return what each is told, by id; "taken" is no reply."""
+    """Send a burst of requests, run the port and return each error code by id. "taken" means accepted."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
     for socket in (router, dealer):
@@ -228,7 +228,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         context.destroy(0)
 
 
-def test_a_flood_after_a_quiet_time_leaves_the_node_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     now, received = count(1000.0, 0.001), count()
 
     class Flood(Router):
@@ -245,7 +245,7 @@ def test_a_flood_after_a_quiet_time_leaves_the_node_its_turn(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("delimited", [False, True])
-def test_more_requests_than_may_wait_are_refused_and_none_is_lost(
+def test_requests_beyond_the_queue_limit_are_rejected_and_none_is_lost(
     monkeypatch: pytest.MonkeyPatch, delimited: bool
 ) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
@@ -255,7 +255,7 @@ def test_more_requests_than_may_wait_are_refused_and_none_is_lost(
     assert told == ["taken"] * 612 + ["overloaded"] * 388
 
 
-def test_few_large_requests_fill_the_room_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_few_large_requests_also_fill_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 3 * MIB)
     told = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})

@@ -1,4 +1,4 @@
-"""The worker gives way: between small parts of its work, and never so long that it starves."""
+"""The worker yields the CPU between small units of work, but never so much that it starves."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PARTS = 1000
 
 
 class Processor:
-    """A clock, and a processor that others use for ``taken_s`` each time somebody gives way."""
+    """A fake clock and CPU. Other processes use the CPU for ``taken_s`` on each yield."""
 
     def __init__(self, taken_s: float) -> None:
         self.now_s = 50.0
@@ -44,7 +44,7 @@ def processor(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
 
 
 def work(processor: Processor) -> float:
-    """Do a job of many parts of a millisecond each, and return how long it took in seconds."""
+    """Run a job of many 1 ms parts and return its duration in seconds."""
     give_way = CpuYield()
     begun = processor.now_s
     for _ in range(_PARTS):
@@ -53,28 +53,28 @@ def work(processor: Processor) -> float:
     return processor.now_s - begun
 
 
-def test_a_job_gives_way_each_time_where_that_costs_little(processor: Callable[[float], Processor]) -> None:
+def test_job_always_yields_on_an_idle_cpu(processor: Callable[[float], Processor]) -> None:
     idle = processor(0.0001)
     work(idle)
     assert idle.yields == _PARTS
 
 
-def test_a_job_does_not_starve_where_others_always_work(processor: Callable[[float], Processor]) -> None:
-    """A quarter of its time is given away, and what it does itself takes the rest."""
+def test_job_does_not_starve_on_a_busy_cpu(processor: Callable[[float], Processor]) -> None:
+    """The job yields a quarter of its time and works for the rest."""
     crowded = processor(0.01)
     taken_s = work(crowded)
     assert crowded.yields > 10
     assert taken_s == pytest.approx(_PARTS * 0.001 / 0.75, rel=0.02)
 
 
-def test_a_job_takes_it_along_to_its_process(processor: Callable[[float], Processor]) -> None:
+def test_copied_cpu_yield_still_yields(processor: Callable[[float], Processor]) -> None:
     idle = processor(0.0)
     sent = copy(CpuYield())
     sent()
     assert idle.yields == 1
 
 
-def test_flush_and_compaction_give_way_at_every_block() -> None:
+def test_flush_and_compaction_yield_at_every_block() -> None:
     class Counting(LateWorker):
         given = 0
 
@@ -96,5 +96,5 @@ def test_flush_and_compaction_give_way_at_every_block() -> None:
         drain(worker)
     settle(engine, worker)
     assert engine.stats()["compactions"] == 1
-    # Two flushes of a hundred log records and as many blocks, then two hundred blocks in a compaction.
+    # Each of the two flushes has 100 log records and 100 blocks, and the compaction has 200 blocks.
     assert worker.given >= 600

@@ -1,4 +1,4 @@
-"""When a socket is connected again, and where to, with a clock and a name server of the test's own."""
+"""When and to which address a socket reconnects, tested with a fake clock and a fake resolver."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from kvbus.runtime.transport.dialing import Dialer
 
 
 class FakeSocket:
-    """Notes what it is connected to."""
+    """A socket that records its connections."""
 
     def __init__(self) -> None:
         self.ends: list[str] = []
         self.dialled: list[str] = []
 
     def get_monitor_socket(self, _events: int) -> None:
-        """Have no monitor."""
+        """Do nothing, because the fake has no monitor."""
 
     def connect(self, end: str) -> None:
         self.ends.append(end)
@@ -29,14 +29,14 @@ class FakeSocket:
 
 
 class FakeNames:
-    """Answers at once."""
+    """A resolver that answers immediately."""
 
     def __init__(self, *found: str) -> None:
         self.found: Sequence[str] = found
         self.lookups = 0
 
     def may_have_changed(self, _host: str) -> None:
-        """Have nothing to forget."""
+        """Do nothing, because the fake has no cache."""
 
     def look_up(self, _host: str, _now: float) -> None:
         self.lookups += 1
@@ -51,12 +51,12 @@ def dialer(socket: FakeSocket, address: str, names: FakeNames | None = None, log
 
 
 def dial_times(made: Dialer, seconds: int) -> list[float]:
-    """Watch a socket without a connection ten times a second; return when it was dialled again."""
+    """Poll a disconnected socket ten times per second and return the times at which it was redialled."""
     return [t / 10 for t in range(seconds * 10) if made.watch(t / 10, is_connected=False, is_welcome=False)]
 
 
 @pytest.mark.parametrize("address", ["tcp://10.0.0.1:7401", "tcp://[::1]:7401"])
-def test_a_numeric_address_is_dialled_at_once_and_again_after_pauses_that_grow_to_a_bound(address: str) -> None:
+def test_numeric_address_is_dialled_at_once_and_then_with_capped_backoff(address: str) -> None:
     socket, names = FakeSocket(), FakeNames()
     logged: list[Any] = []
     made = dialer(socket, address, names, logged)
@@ -67,7 +67,7 @@ def test_a_numeric_address_is_dialled_at_once_and_again_after_pauses_that_grow_t
     assert logged == [("dialing_again", {"address": address, "found": [address]})]
 
 
-def test_a_connection_is_left_alone_and_its_end_begins_the_pauses_anew() -> None:
+def test_connected_socket_is_not_redialled_and_backoff_resets() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
     dial_times(made, 20)
@@ -77,7 +77,7 @@ def test_a_connection_is_left_alone_and_its_end_begins_the_pauses_anew() -> None
     assert made.watch(122.0, is_connected=False, is_welcome=False)
 
 
-def test_a_peer_that_says_hello_is_dialled_at_once_unless_there_is_a_connection() -> None:
+def test_hello_from_a_disconnected_peer_triggers_an_immediate_dial() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
     made.watch(0.0, is_connected=False, is_welcome=False)
@@ -96,7 +96,7 @@ def test_all_addresses_of_a_name_are_tried_in_turn() -> None:
     assert len(socket.ends) == 1
 
 
-def test_a_name_is_looked_up_until_the_peer_is_there_and_its_new_address_is_taken_at_once() -> None:
+def test_name_is_resolved_until_the_handshake_and_a_new_address_is_dialled() -> None:
     socket, names = FakeSocket(), FakeNames()
     made = dialer(socket, "tcp://n1:7401", names)
     assert not made.watch(0.0, is_connected=False, is_welcome=False)

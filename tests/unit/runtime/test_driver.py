@@ -1,4 +1,4 @@
-"""The driver shares its loop: however much arrives, links, HTTP and signals have their turn."""
+"""The driver shares the event loop, so links, HTTP and signals are served under any load."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MOST_ROUNDS_A_TURN = 20
 
 
 class EndlessTransport:
-    """A transport at which more waits than can ever be taken; its descriptors are readable all the time."""
+    """A transport with endless input, whose descriptors are always readable."""
 
     more_waits = True
 
@@ -67,7 +67,7 @@ def readable() -> Iterator[int]:
 
 
 async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
-    """Drive for some turns of the loop; return how many rounds the driver made in each."""
+    """Run the driver for some loop iterations and return the number of rounds that it made in each."""
     driver = Driver(
         cast("Node", None),
         cast("ZmqTransport", transport),
@@ -85,7 +85,7 @@ async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
     return counts
 
 
-def test_a_turn_of_the_loop_is_short_however_much_arrives() -> None:
+def test_loop_iteration_stays_short_under_any_load() -> None:
     with readable() as descriptor:
         counts = asyncio.run(_rounds_between_turns(EndlessTransport(descriptor)))
     assert max(counts) <= MOST_ROUNDS_A_TURN

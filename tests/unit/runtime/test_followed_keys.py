@@ -1,4 +1,4 @@
-"""A node takes key files again when they have changed."""
+"""A node reloads its credentials files when they change."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.security.new_keys import make_cluster, replace_cluster_key
 
 
-def test_a_key_file_is_read_once_its_rights_are_mended(tmp_path: Path) -> None:
+def test_key_file_is_reloaded_once_its_permissions_are_fixed(tmp_path: Path) -> None:
     keys, logged = tmp_path / "keys", list[str]()
     make_cluster(keys)
 

@@ -1,4 +1,4 @@
-"""Requests that wait: clients take turns, the room is bounded, and nobody is shut out of it by another."""
+"""The request queue is bounded, serves clients round-robin, and lets no client lock out another."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def test_clients_take_turns_and_each_keeps_its_order() -> None:
     assert taken(held) == turns
 
 
-def test_who_comes_late_waits_for_one_request_of_each_other() -> None:
+def test_new_client_waits_for_one_request_per_other_client() -> None:
     held = filled(*[b"flood"] * 100)
     held.take()
     assert held.hold(request(b"late"))
     assert [held.take().origin.routing_id for _ in range(2)] == [b"flood", b"late"]
 
 
-def test_a_full_room_refuses_those_who_fill_it_and_not_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_rejects_only_the_clients_that_filled_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 50)
     held = filled(*[b"flood"] * 50)
     assert not held.hold(request(b"flood"))
@@ -48,7 +48,7 @@ def test_a_full_room_refuses_those_who_fill_it_and_not_the_others(monkeypatch: p
     assert len(held) == 50 + OWN_REQUESTS
 
 
-def test_a_room_full_of_bytes_leaves_each_other_client_a_little(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_at_its_byte_limit_leaves_other_clients_an_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 1000)
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.OWN_BYTES", 100)
     held = HeldRequests()
@@ -60,7 +60,7 @@ def test_a_room_full_of_bytes_leaves_each_other_client_a_little(monkeypatch: pyt
     assert [len(body) for _, body in taken(held)] == [1000, 60]
 
 
-def test_room_that_was_left_can_be_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_freed_queue_space_is_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 100)
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.OWN_BYTES", 0)
     held = HeldRequests()
@@ -70,7 +70,7 @@ def test_room_that_was_left_can_be_used_again(monkeypatch: pytest.MonkeyPatch) -
         assert taken(held) == [(b"a", bytes(60))]
 
 
-def test_new_clients_cannot_take_more_than_twice_the_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_clients_cannot_exceed_twice_the_queue_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 50)
     held = HeldRequests()
     assert [held.hold(request(b"%d" % number)) for number in range(101)] == [True] * 100 + [False]

@@ -1,4 +1,4 @@
-"""Which processors a disk's interrupts come to, read from what Linux shows of it."""
+"""Finding the CPUs that handle a disk's interrupts from Linux's sysfs and procfs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvbus.runtime.disk.interrupt_affinity import disk_processors, keep_off_disk
 
 
 class System:
-    """The files under ``root`` that say how the disk below it is served."""
+    """A fake sysfs and procfs under ``root`` that describe the disk that holds ``root``."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -51,40 +51,40 @@ def system(tmp_path: Path) -> System:
     return System(tmp_path)
 
 
-def test_a_disk_with_one_queue_is_served_by_one_processor(system: System) -> None:
+def test_single_queue_disk_is_served_by_one_cpu(system: System) -> None:
     system.add_queues(1)
     system.add_interrupt(35, "1,0", "0")
     system.add_interrupt(36, "17,21705066", "1")
     assert system.processors() == {1}
 
 
-def test_of_a_disk_with_several_queues_no_processor_is_named(system: System) -> None:
+def test_multi_queue_disk_gives_no_cpus(system: System) -> None:
     system.add_queues(4)
     for number, count in enumerate((900_000, 800_000, 700_000, 8_000)):
         system.add_interrupt(40 + number, str(count), str(number))
     assert system.processors() == set()
 
 
-def test_where_the_interrupt_has_no_known_processor_none_is_named(system: System) -> None:
+def test_interrupt_without_a_known_affinity_gives_no_cpus(system: System) -> None:
     system.add_queues(1)
     system.add_interrupt(36, "17,21705066", "")
     assert system.processors() == set()
 
 
-def test_the_interrupts_of_the_port_above_the_controller_are_not_the_disks(system: System) -> None:
+def test_interrupts_of_the_parent_pci_port_are_ignored(system: System) -> None:
     system.add_queues(1)
     system.add_interrupt(30, "0,1", "1", of_the_port=True)
     assert system.processors() == set()
 
 
-def test_a_disk_that_the_system_does_not_know_is_served_by_none(system: System) -> None:
+def test_unknown_disk_gives_no_cpus(system: System) -> None:
     assert system.processors() == set()
     assert disk_processors(str(system.root), system.root / "elsewhere") == set()
     assert disk_processors(str(system.root / "gone"), system.root) == set()
 
 
 @pytest.mark.parametrize(("serve", "left"), [({1}, {0, 2}), (set(), {0, 1, 2}), ({0, 1, 2, 3}, {0, 1, 2})])
-def test_a_process_keeps_off_them_unless_none_are_left(
+def test_process_avoids_disk_cpus_unless_no_others_remain(
     serve: set[int], left: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chosen = list[set[int]]()
@@ -95,7 +95,7 @@ def test_a_process_keeps_off_them_unless_none_are_left(
     assert chosen == [left]
 
 
-def test_where_the_choice_is_forbidden_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_when_setting_affinity_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     def forbid(process: int, wanted: set[int]) -> None:
         raise PermissionError(1, "Operation not permitted")
 

@@ -1,4 +1,4 @@
-"""A node's own account of what is broken on purpose: which of its directions, at which end, since when."""
+"""A node's rules for injected network faults: their direction, the end that applies them, and their start time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ N1, N2, N3 = (NodeIndex(number) for number in range(3))
 
 
 class Node(LinkFaults):
-    """The faults of one node, and all that arrived late or was asked of the clock."""
+    """The faults of one node. It records delayed deliveries and requested alarms."""
 
     def __init__(self, me: str) -> None:
         super().__init__(me, NAMES, Random(1))
@@ -33,12 +33,12 @@ class Node(LinkFaults):
         self.arrived += [(stream, peer, frame) for frame in frames]
 
     def ask(self, operation: str, now: float = 0.0, **fields: Any) -> list[tuple[str, str, str, str]]:
-        """Perform an operation; return the rules in force as (from, to, kind, end)."""
+        """Perform an operation and return the active rules as (from, to, kind, end)."""
         told: Any = self.obey(f"admin.{operation}", fields, now)["rules"]
         return [(rule["from"], rule["to"], rule["kind"], rule["at"]) for rule in told]
 
 
-def test_a_partition_is_kept_at_both_ends_of_each_way() -> None:
+def test_network_partition_is_applied_at_both_ends_of_each_direction() -> None:
     assert Node("n1").ask("partition", sides="n1 | n2,n3") == [
         ("n1", "n2", "partition", "sender"),
         ("n1", "n3", "partition", "sender"),
@@ -51,24 +51,24 @@ def test_a_partition_is_kept_at_both_ends_of_each_way() -> None:
     ]
 
 
-def test_a_node_outside_a_cut_keeps_nothing_of_it() -> None:
+def test_node_outside_a_network_partition_has_no_rules() -> None:
     node = Node("n3")
     assert node.ask("partition", sides="n1 | n2") == []
     assert not node.is_active
 
 
-def test_a_fault_sent_to_all_nodes_is_applied_once_a_way() -> None:
+def test_fault_sent_to_all_nodes_is_applied_once_per_direction() -> None:
     kept = [rule for name in NAMES for rule in Node(name).ask("fault", kind="drop", chance=0.5, sides="n1 | n2")]
     assert kept == [("n1", "n2", "drop", "sender"), ("n2", "n1", "drop", "sender")]
 
 
-def test_a_receiver_applies_a_fault_when_it_is_told_to() -> None:
+def test_receiver_applies_a_fault_if_requested() -> None:
     fields: Any = {"kind": "delay", "ms": 5, "ways": [["n1", "n2"]], "at": "receiver"}
     assert Node("n2").ask("fault", **fields) == [("n1", "n2", "delay", "receiver")]
     assert Node("n1").ask("fault", **fields) == []
 
 
-def test_rules_show_what_was_written_and_what_it_cost() -> None:
+def test_rules_show_their_sides_lost_frames_and_held_bytes() -> None:
     node = Node("n1")
     node.ask("fault", kind="clog", sides="  n1   -> n2")
     node.ask("partition", ways=[["n3", "n1"]])
@@ -97,7 +97,7 @@ def test_gossip_obeys_the_senders_rules() -> None:
     assert node.taken(node.published, N3, [b"a"], 0.0) == [b"a"]
 
 
-def test_late_frames_are_delivered_at_the_time_that_the_alarm_was_set_for() -> None:
+def test_delayed_frames_are_delivered_at_the_alarm_time() -> None:
     node = Node("n1")
     node.ask("fault", kind="delay", ms=100, sides="n1 -> n2")
     node.ask("fault", kind="delay", ms=50, ways=[["n3", "n1"]], at="receiver")
@@ -112,7 +112,7 @@ def test_late_frames_are_delivered_at_the_time_that_the_alarm_was_set_for() -> N
     assert node.arrived[1:] == [("out", N2, b"a")]
 
 
-def test_a_heal_lets_go_of_what_is_held_and_of_every_rule() -> None:
+def test_heal_releases_held_frames_and_removes_all_rules() -> None:
     node = Node("n1")
     node.ask("fault", kind="clog", sides="n1 -> n2")
     node.ask("partition", sides="n3")
@@ -126,13 +126,13 @@ def test_a_heal_lets_go_of_what_is_held_and_of_every_rule() -> None:
     assert node.counters() == {"fault_rules": 0, "fault_lost_frames_total": 1}, "what is counted stays counted"
 
 
-def test_a_heal_without_faults_wakes_nobody() -> None:
+def test_heal_without_faults_sets_no_alarm() -> None:
     node = Node("n1")
     assert node.ask("heal", 7.0) == []
     assert node.alarms == []
 
 
-def test_a_cut_of_either_direction_cuts_the_link_from_its_first_moment() -> None:
+def test_link_is_cut_from_the_first_time_either_direction_is_cut() -> None:
     node = Node("n1")
     node.ask("fault", 1.0, kind="drop", sides="n1 -> n2")
     node.ask("partition", 2.0, ways=[["n2", "n1"], ["n3", "n1"]])
@@ -141,7 +141,7 @@ def test_a_cut_of_either_direction_cuts_the_link_from_its_first_moment() -> None
     assert node.cut_since == {N2: 1.0, N3: 2.0}, "the other direction is still cut"
 
 
-def test_a_drop_that_is_no_longer_total_cuts_no_longer() -> None:
+def test_partial_drop_no_longer_cuts_the_link() -> None:
     node = Node("n1")
     node.ask("fault", 1.0, kind="drop", sides="n1 -> n2")
     node.ask("fault", 2.0, kind="drop", chance=0.5, sides="n1 -> n2")
@@ -180,7 +180,7 @@ def test_other_faults_leave_the_link_up(kind: str) -> None:
         ("fault", {"sides": "n1", "kind": "clog", "at": "both"}, '"sender" or "receiver"'),
     ],
 )  # fmt: skip
-def test_a_wrong_field_is_refused_with_its_mend_and_changes_nothing(
+def test_invalid_field_is_rejected_with_the_fix_and_changes_nothing(
     operation: str, fields: dict[str, Any], fix: str
 ) -> None:
     node = Node("n1")
@@ -189,5 +189,5 @@ def test_a_wrong_field_is_refused_with_its_mend_and_changes_nothing(
     assert (node.rules(), node.is_active) == ([], False)
 
 
-def test_the_machine_and_the_wire_know_the_same_operations() -> None:
+def test_state_machine_and_protocol_define_the_same_operations() -> None:
     assert sorted(OPERATIONS) == sorted(FIELDS)

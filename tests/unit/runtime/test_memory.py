@@ -1,4 +1,4 @@
-"""What a burst has freed goes back when the burst is over, and only then."""
+"""Memory that a burst has freed is returned to the OS after the burst, and not during it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ MIB = 1 << 20
 
 
 class Process:
-    """A process that holds ``used`` MiB and has ``freed`` ones that it could give back."""
+    """A fake process with ``used`` MiB in use and ``freed`` MiB that it could return to the OS."""
 
     def __init__(self) -> None:
         self.used, self.freed, self.given_back = 50, 0, 0
@@ -17,7 +17,7 @@ class Process:
         self._turns = 0
 
     def look(self, turns: int = 5) -> int:
-        """Let a second with some turns pass; return how often memory was given back so far."""
+        """Advance one second with ``turns`` loop iterations and return the number of reclaims so far."""
         self._now += 1.0
         self._turns += turns
         self.reclaimer.look(self._now, self._turns)
@@ -28,7 +28,7 @@ class Process:
         self.given_back += 1
 
 
-def test_freed_memory_is_given_back_once_the_burst_is_over() -> None:
+def test_freed_memory_is_reclaimed_after_the_burst() -> None:
     process = Process()
     assert process.look() == 0
     process.freed = 280
@@ -37,7 +37,7 @@ def test_freed_memory_is_given_back_once_the_burst_is_over() -> None:
     assert process.look() == 1
 
 
-def test_a_second_burst_is_given_back_too() -> None:
+def test_later_bursts_are_reclaimed_too() -> None:
     process = Process()
     process.look()
     for count in (1, 2, 3):
@@ -45,7 +45,7 @@ def test_a_second_burst_is_given_back_too() -> None:
         assert process.look() == count
 
 
-def test_memory_in_use_is_looked_for_eagerly_at_first_then_once_a_minute() -> None:
+def test_reclaim_is_tried_eagerly_at_first_and_then_once_a_minute() -> None:
     process = Process()
     process.look()
     process.used = 500
@@ -54,8 +54,8 @@ def test_memory_in_use_is_looked_for_eagerly_at_first_then_once_a_minute() -> No
     assert counts[299] == 34
 
 
-def test_what_is_freed_after_a_try_in_the_middle_of_a_burst_is_given_back_too() -> None:
-    """A starved node has few turns in a second and passes for idle."""
+def test_memory_freed_after_a_mid_burst_attempt_is_reclaimed() -> None:
+    """A starved node makes few loop iterations per second and therefore looks idle."""
     process = Process()
     process.look()
     process.used = 400
@@ -66,7 +66,7 @@ def test_what_is_freed_after_a_try_in_the_middle_of_a_burst_is_given_back_too() 
     assert process.freed == 0
 
 
-def test_a_busy_second_makes_it_eager_again() -> None:
+def test_busy_second_restores_eager_reclaiming() -> None:
     process = Process()
     process.look()
     process.used = 400
@@ -78,7 +78,7 @@ def test_a_busy_second_makes_it_eager_again() -> None:
     assert process.freed == 0
 
 
-def test_growth_that_is_freed_a_while_later_is_given_back() -> None:
+def test_growth_that_is_freed_later_is_reclaimed() -> None:
     process = Process()
     process.look()
     process.used = 100
@@ -92,7 +92,7 @@ def test_growth_that_is_freed_a_while_later_is_given_back() -> None:
     assert process.freed == 0
 
 
-def test_another_burst_is_not_waited_for() -> None:
+def test_further_growth_is_reclaimed_without_delay() -> None:
     process = Process()
     process.look()
     process.used = 500
@@ -103,7 +103,7 @@ def test_another_burst_is_not_waited_for() -> None:
     assert process.freed == 0
 
 
-def test_a_smaller_process_is_measured_by_its_new_size() -> None:
+def test_baseline_follows_a_shrinking_process() -> None:
     process = Process()
     process.used = 500
     process.look()
@@ -113,7 +113,7 @@ def test_a_smaller_process_is_measured_by_its_new_size() -> None:
     assert process.look() == 1
 
 
-def test_it_looks_once_a_second() -> None:
+def test_reclaimer_checks_once_a_second() -> None:
     process = Process()
     process.look()
     process.freed = 100

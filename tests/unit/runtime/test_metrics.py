@@ -1,4 +1,4 @@
-"""What a scrape tells is what the node has counted, each number under its own name and labels."""
+"""A Prometheus scrape exports each of the node's counts under the right name and labels."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def scraped(world: World) -> Samples:
-    """Return all samples of node 0, by name and sorted labels; its clock stands at 0."""
+    """Return all samples of node 0 at time 0, keyed by name and sorted labels."""
     collector = NodeCollector(
         world.nodes[0], lambda: {"peer_refusals_total": 29, "loop_lag_seconds": 0.25}, lambda: 0.0
     )
@@ -30,7 +30,7 @@ def scraped(world: World) -> Samples:
 
 @pytest.fixture
 def world() -> World:
-    """Give a world whose node 0 has counted other numbers everywhere."""
+    """Return a simulated cluster whose node 0 has a distinct value for each metric."""
     world = World(3)
     metrics, links = world.nodes[0].metrics, world.nodes[0].links
     metrics.shed_total, metrics.peer_protocol_errors_total, metrics.bad_requests_total = 7, 11, 13
@@ -50,7 +50,7 @@ def world() -> World:
     return world
 
 
-def test_counters_and_gauges_are_told_under_their_own_names(world: World) -> None:
+def test_counters_and_gauges_are_exported_under_their_names(world: World) -> None:
     told = {name: value for (name, labels), value in scraped(world).items() if not labels}
     expected = {
         "kvbus_shed_total": 7,
@@ -69,7 +69,7 @@ def test_counters_and_gauges_are_told_under_their_own_names(world: World) -> Non
     assert {name: told[name] for name in expected} == expected
 
 
-def test_histograms_and_failures_are_told_label_by_label(world: World) -> None:
+def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
     told = scraped(world)
 
     def sample(name: str, **labels: str) -> float | None:
@@ -84,7 +84,7 @@ def test_histograms_and_failures_are_told_label_by_label(world: World) -> None:
     assert sample("kvbus_quorum_failures_total", reason="timeout") == 6
 
 
-def test_buckets_hold_all_that_took_no_longer(world: World) -> None:
+def test_histogram_buckets_are_cumulative(world: World) -> None:
     told = scraped(world)
     fsyncs = {
         dict(labels)["le"]: value for (name, labels), value in told.items() if name == "kvbus_wal_fsync_seconds_bucket"
@@ -103,7 +103,7 @@ def test_each_member_is_in_one_state(world: World) -> None:
     assert states == {("n1", "up"), ("n2", "up"), ("n3", "down")}
 
 
-def test_a_node_with_cp_keyspaces_has_the_metrics_that_dashboards_and_alerts_ask_for() -> None:
+def test_cp_node_exports_the_metrics_used_by_dashboards_and_alerts() -> None:
     world = World(3, plugin=mode_plugin("cp"))
 
     def led() -> dict[object, float]:

@@ -1,4 +1,4 @@
-"""A node may have as many files open as the system allows, and says so where that is too few."""
+"""A node raises its open file limit to the hard limit, and reports an error if that is too low."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def raised(soft: int, hard: int) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def test_the_limit_is_raised_to_what_is_allowed() -> None:
+def test_soft_limit_is_raised_to_the_hard_limit() -> None:
     assert raised(300, 700).stdout == "700\n"
 
 
-def test_too_few_are_refused_with_the_mend() -> None:
+def test_low_hard_limit_is_rejected_with_the_fix() -> None:
     refused = raised(100, LEAST_OPEN_FILES - 1)
     assert refused.returncode == 1
     assert f"may have only {LEAST_OPEN_FILES - 1} files open" in refused.stderr

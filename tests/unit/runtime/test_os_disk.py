@@ -1,4 +1,4 @@
-"""The real disk keeps the port's promises."""
+"""``OsDisk`` fulfils the contract of the disk port."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def disk(tmp_path: Path) -> Iterator[OsDisk]:
     disk.close()
 
 
-def test_directory_has_one_user(disk: OsDisk, tmp_path: Path) -> None:
+def test_directory_is_locked_exclusively(disk: OsDisk, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="another process"):
         OsDisk(tmp_path / "new" / "data")
 
@@ -33,7 +33,7 @@ def test_closed_directory_can_be_opened_again(tmp_path: Path) -> None:
     OsDisk(tmp_path).close()
 
 
-def test_a_directory_that_was_moved_is_missed_and_not_made_anew(disk: OsDisk, tmp_path: Path) -> None:
+def test_moved_directory_is_detected_and_not_recreated(disk: OsDisk, tmp_path: Path) -> None:
     assert disk.is_in_place()
     (tmp_path / "new").rename(tmp_path / "moved")
     assert not disk.is_in_place()
@@ -73,7 +73,7 @@ def test_disk_begins_to_write_before_a_sync(disk: OsDisk, tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the call")
-def test_to_begin_fails_as_the_disk_does_and_not_where_there_is_no_such_thing() -> None:
+def test_write_out_raises_real_errors_and_ignores_unsupported_files() -> None:
     with pytest.raises(OSError, match="Bad file descriptor"):
         begin_to_write_out(-1, 0, 1000)
     reader, writer = os.pipe()
@@ -113,13 +113,13 @@ def test_replace_and_remove(disk: OsDisk) -> None:
 
 
 @pytest.mark.parametrize("path", ["../file", "a/../../file", "/etc/file"])
-def test_path_cannot_lead_out(disk: OsDisk, path: str) -> None:
+def test_path_cannot_escape_the_directory(disk: OsDisk, path: str) -> None:
     with pytest.raises(ValueError, match="leads out"):
         disk.create(path)
 
 
 @pytest.mark.parametrize("size", [1, 100, 4096, 10_000])
-def test_fill_is_zeros_ahead_of_the_tail_and_goes_at_the_close(disk: OsDisk, size: int) -> None:
+def test_preallocation_is_zeros_and_is_trimmed_on_close(disk: OsDisk, size: int) -> None:
     file = disk.create("file", fill_step_bytes=4096)
     written = b""
     for number in range(1, 20):
@@ -133,7 +133,7 @@ def test_fill_is_zeros_ahead_of_the_tail_and_goes_at_the_close(disk: OsDisk, siz
     assert disk.read("file") == written
 
 
-def test_cut_back_drops_the_tail_and_its_fill(disk: OsDisk) -> None:
+def test_cut_back_drops_the_tail_and_its_preallocation(disk: OsDisk) -> None:
     file = disk.create("file", fill_step_bytes=64)
     file.append(b"keep")
     file.append(b"drop")
@@ -144,7 +144,7 @@ def test_cut_back_drops_the_tail_and_its_fill(disk: OsDisk) -> None:
     assert disk.read("file") == b"keepmore"
 
 
-def test_a_blank_file_takes_appends_from_its_first_byte_and_keeps_its_place_on_the_disk(disk: OsDisk) -> None:
+def test_recycled_file_keeps_its_inode_and_is_written_from_the_start(disk: OsDisk) -> None:
     file = disk.create("old")
     file.append(b"x" * 100_000)
     file.close()
@@ -162,7 +162,7 @@ def test_a_blank_file_takes_appends_from_its_first_byte_and_keeps_its_place_on_t
     assert disk.read("new") == b"firstsecond" + b"y" * 100_000
 
 
-def test_a_blank_file_takes_no_name_that_is_taken(disk: OsDisk) -> None:
+def test_blank_does_not_overwrite_an_existing_file(disk: OsDisk) -> None:
     for name in ("old", "new"):
         file = disk.create(name)
         file.append(name.encode())
@@ -172,7 +172,7 @@ def test_a_blank_file_takes_no_name_that_is_taken(disk: OsDisk) -> None:
     assert (disk.list(), disk.read("new")) == (["new"], b"new")
 
 
-def test_a_file_that_has_another_name_is_not_blanked(disk: OsDisk, tmp_path: Path) -> None:
+def test_hard_linked_file_is_not_blanked(disk: OsDisk, tmp_path: Path) -> None:
     file = disk.create("old")
     file.append(b"a copy shares this")
     file.close()
@@ -183,7 +183,7 @@ def test_a_file_that_has_another_name_is_not_blanked(disk: OsDisk, tmp_path: Pat
     assert (tmp_path / "copy").read_bytes() == b"a copy shares this"
 
 
-def test_a_blank_file_is_no_larger_than_wanted(disk: OsDisk) -> None:
+def test_blank_file_is_truncated_to_the_requested_size(disk: OsDisk) -> None:
     file = disk.create("old")
     file.append(b"x" * 1000)
     file.close()
@@ -191,7 +191,7 @@ def test_a_blank_file_is_no_larger_than_wanted(disk: OsDisk) -> None:
     assert disk.read("new") == bytes(70)
 
 
-def test_a_large_file_goes_and_one_that_has_another_name_stays_whole_there(disk: OsDisk, tmp_path: Path) -> None:
+def test_removing_a_large_file_leaves_its_other_links_intact(disk: OsDisk, tmp_path: Path) -> None:
     folder, data = tmp_path / "new" / "data", b"x" * 1_000_001
     for name in ("one", "two", "three"):
         (folder / name).write_bytes(data)
@@ -203,7 +203,7 @@ def test_a_large_file_goes_and_one_that_has_another_name_stays_whole_there(disk:
     assert disk.read("other") == disk.read("three") == data
 
 
-def test_what_is_not_there_is_neither_blanked_nor_reused(disk: OsDisk) -> None:
+def test_missing_file_is_neither_blanked_nor_reused(disk: OsDisk) -> None:
     with pytest.raises(FileNotFoundError):
         disk.blank("old", "new", size_bytes=1 << 20)
     with pytest.raises(FileNotFoundError):
@@ -211,7 +211,7 @@ def test_what_is_not_there_is_neither_blanked_nor_reused(disk: OsDisk) -> None:
     assert disk.list() == []
 
 
-def test_full_disk_is_an_error_and_room_for_data_goes_before_fill(disk: OsDisk) -> None:
+def test_full_disk_raises_and_data_takes_priority_over_preallocation(disk: OsDisk) -> None:
     file = disk.create("file", fill_step_bytes=4096)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, before[1]))
@@ -226,7 +226,7 @@ def test_full_disk_is_an_error_and_room_for_data_goes_before_fill(disk: OsDisk) 
     assert disk.read("file") == b"x" * 90
 
 
-def test_what_is_no_regular_file_is_not_waited_for(disk: OsDisk, tmp_path: Path) -> None:
+def test_opening_a_non_regular_file_fails_without_blocking(disk: OsDisk, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "new" / "data" / "pipe")
     (tmp_path / "new" / "data" / "folder").mkdir()
     for name in ("pipe", "folder"):
@@ -235,7 +235,7 @@ def test_what_is_no_regular_file_is_not_waited_for(disk: OsDisk, tmp_path: Path)
 
 
 @pytest.mark.parametrize("copying", ["cp -r", "cp -a", "mv"])
-def test_a_stamp_goes_with_the_directory_and_not_with_a_copy(tmp_path: Path, copying: str) -> None:
+def test_stamp_survives_a_move_but_not_a_copy(tmp_path: Path, copying: str) -> None:
     (tmp_path / "one").mkdir()
     stamp = _stamped(tmp_path / "one" / "data")
     assert _stamp(tmp_path / "one" / "data") == stamp
@@ -243,7 +243,7 @@ def test_a_stamp_goes_with_the_directory_and_not_with_a_copy(tmp_path: Path, cop
     assert (_stamp(tmp_path / "two" / "data") == stamp) == (copying == "mv")
 
 
-def test_a_stamp_stays_when_the_directory_gets_another_owner_or_mode(tmp_path: Path) -> None:
+def test_stamp_survives_chown_and_chmod(tmp_path: Path) -> None:
     stamp = _stamped(tmp_path)
     subprocess.run(["chown", "-R", f"{os.getuid()}:{os.getgid()}", tmp_path], check=True)
     subprocess.run(["chmod", "-R", "g+w", tmp_path], check=True)
@@ -259,7 +259,7 @@ def test_a_stamp_stays_when_the_directory_gets_another_owner_or_mode(tmp_path: P
         ("cp -al", "rm -r {1}; mv {0} {1}"),
     ],
 )
-def test_what_was_copied_before_a_start_is_a_copy_however_it_is_put_back(
+def test_restored_backup_has_a_different_stamp_however_it_is_restored(
     tmp_path: Path, backing_up: str, restoring: str
 ) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
@@ -270,7 +270,7 @@ def test_what_was_copied_before_a_start_is_a_copy_however_it_is_put_back(
     assert _stamp(data) != stamp
 
 
-def test_a_directory_of_an_older_program_has_the_stamp_that_it_noted(tmp_path: Path) -> None:
+def test_directory_of_an_older_version_keeps_its_lock_file_stamp(tmp_path: Path) -> None:
     OsDisk(tmp_path).close()
     lock = (tmp_path / "LOCK").stat()
     assert _stamp(tmp_path) == f"{lock.st_ino:x}-{lock.st_ctime_ns:x}"

@@ -1,4 +1,4 @@
-"""More files are read than may be open: some are closed, opened again when they are read, and stay while they are."""
+"""The cache of file descriptors, which closes and reopens files so that more can be read than may be open."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def files_in(folder: Path, count: int) -> list[Path]:
     return paths
 
 
-def test_what_the_disk_cannot_read_is_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eio_is_reported_as_corruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (path,) = files_in(tmp_path, 1)
     file = ReadFiles(2).open(path)
     failure = OSError(EIO, "Input/output error")
@@ -51,7 +51,7 @@ def test_what_the_disk_cannot_read_is_damaged(tmp_path: Path, monkeypatch: pytes
         file.read(2, 1)
 
 
-def test_the_file_that_was_opened_first_is_closed_for_the_next_one(tmp_path: Path) -> None:
+def test_oldest_descriptor_is_evicted_at_the_limit(tmp_path: Path) -> None:
     files = ReadFiles(2)
     opened = [files.open(path) for path in files_in(tmp_path, 5)]
     for _ in range(2):
@@ -63,7 +63,7 @@ def test_the_file_that_was_opened_first_is_closed_for_the_next_one(tmp_path: Pat
     assert len(files) == 0
 
 
-def test_a_file_that_nobody_holds_is_closed(tmp_path: Path) -> None:
+def test_unreferenced_file_is_closed(tmp_path: Path) -> None:
     files = ReadFiles(8)
     opened = [files.open(path) for path in files_in(tmp_path, 3)]
     before = len(os.listdir("/proc/self/fd"))
@@ -72,7 +72,7 @@ def test_a_file_that_nobody_holds_is_closed(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) == before - 1
 
 
-def test_what_is_no_file_is_refused_and_nothing_stays_open(tmp_path: Path) -> None:
+def test_non_regular_file_is_rejected_without_leaking_a_descriptor(tmp_path: Path) -> None:
     files = ReadFiles(8)
     os.mkfifo(tmp_path / "pipe")
     for name in ("pipe", ""):
@@ -85,7 +85,7 @@ def test_what_is_no_file_is_refused_and_nothing_stays_open(tmp_path: Path) -> No
 
 @pytest.fixture
 def few_files() -> Iterator[int]:
-    """Let the process open so many files, not one more."""
+    """Limit the process to a fixed number of additional open files and yield that number."""
     count = 40
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken = set(map(int, os.listdir("/proc/self/fd")))
@@ -95,7 +95,7 @@ def few_files() -> Iterator[int]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_where_no_more_files_may_be_open_they_are_read_all_the_same(tmp_path: Path, few_files: int) -> None:
+def test_files_are_readable_beyond_the_open_file_limit(tmp_path: Path, few_files: int) -> None:
     files = ReadFiles(1000)
     paths = files_in(tmp_path, few_files + 10)
     opened = [files.open(path) for path in paths]
@@ -104,7 +104,7 @@ def test_where_no_more_files_may_be_open_they_are_read_all_the_same(tmp_path: Pa
 
 
 @pytest.mark.parametrize("error", [EMFILE, ENFILE])
-def test_where_no_thread_of_its_own_helps_other_files_make_room(
+def test_descriptors_are_evicted_if_the_helper_thread_cannot_open_a_file(
     tmp_path: Path, error: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = ReadFiles(5)
@@ -123,7 +123,7 @@ def test_where_no_thread_of_its_own_helps_other_files_make_room(
     assert refused > 3
 
 
-def test_where_sockets_have_all_places_files_are_opened_and_read(tmp_path: Path, few_files: int) -> None:
+def test_files_are_readable_when_sockets_use_all_descriptors(tmp_path: Path, few_files: int) -> None:
     files = ReadFiles(2)
     (path,) = files_in(tmp_path, 1)
     sockets: list[socket] = []
@@ -142,7 +142,7 @@ def test_where_sockets_have_all_places_files_are_opened_and_read(tmp_path: Path,
     assert len(files) == 1
 
 
-def test_an_engine_of_more_tables_than_files_reads_writes_and_starts(tmp_path: Path, few_files: int) -> None:
+def test_engine_works_with_more_tables_than_descriptors(tmp_path: Path, few_files: int) -> None:
     for first in (0, 1):
         disk, worker = OsDisk(tmp_path / "data"), HandWorker()
         disk._files = ReadFiles(8)
@@ -176,7 +176,7 @@ def test_an_engine_of_more_tables_than_files_reads_writes_and_starts(tmp_path: P
     disk.close()
 
 
-def test_a_closed_file_is_read_no_more(tmp_path: Path) -> None:
+def test_closed_file_cannot_be_read(tmp_path: Path) -> None:
     files = ReadFiles(2)
     (path,) = files_in(tmp_path, 1)
     file = files.open(path)
@@ -185,12 +185,12 @@ def test_a_closed_file_is_read_no_more(tmp_path: Path) -> None:
         file.read(0, 1)
 
 
-def test_a_file_in_a_garbage_cycle_does_not_close_the_one_that_has_its_number_now(tmp_path: Path) -> None:
+def test_garbage_collected_file_does_not_close_a_reused_descriptor(tmp_path: Path) -> None:
     files = ReadFiles(1)
     first, second = files_in(tmp_path, 2)
     cycle: list[object] = [files.open(first)]
     cycle.append(cycle)
-    # The only place goes to the second file, whose descriptor has the number of the first one.
+    # The second file takes the only slot and reuses the descriptor number of the first.
     reader = files.open(second)
     del cycle
     gc.collect()
@@ -198,7 +198,7 @@ def test_a_file_in_a_garbage_cycle_does_not_close_the_one_that_has_its_number_no
     assert len(files) == 1
 
 
-def test_a_view_of_a_table_reads_it_after_a_range_of_it_was_dropped_and_it_was_merged(tmp_path: Path) -> None:
+def test_snapshot_reads_a_table_after_drop_range_and_compaction(tmp_path: Path) -> None:
     disk, worker = OsDisk(tmp_path / "data"), HandWorker()
     disk._files = ReadFiles(1)
     engine = open_lsm(disk, SMALL, worker)

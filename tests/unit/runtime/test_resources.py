@@ -1,4 +1,4 @@
-"""What a node says of its processor and its disk."""
+"""The CPU and disk figures that a node reports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def work(seconds: float) -> None:
         pass
 
 
-def test_busy_time_is_that_of_the_thread_that_asks(tmp_path: Path) -> None:
+def test_busy_time_counts_only_the_calling_thread(tmp_path: Path) -> None:
     begun, done = Event(), Event()
 
     def others() -> None:
@@ -36,10 +36,10 @@ def test_busy_time_is_that_of_the_thread_that_asks(tmp_path: Path) -> None:
     assert amid - before < 49 <= after - amid
 
 
-def test_a_disk_that_is_gone_has_no_room_to_tell_of(tmp_path: Path) -> None:
+def test_missing_directory_reports_no_free_space(tmp_path: Path) -> None:
     assert resources(str(tmp_path))["disk_free_mib"] > 0
     assert "disk_free_mib" not in resources(str(tmp_path / "gone"))
 
 
-def test_a_simulated_node_has_no_machine_under_it() -> None:
+def test_simulated_node_reports_no_resources() -> None:
     assert Metrics().resources() == {}

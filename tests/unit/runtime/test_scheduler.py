@@ -1,4 +1,4 @@
-"""Maintenance goes by the monotonic clock: a wall clock that jumps neither floods nor stops it."""
+"""Maintenance jobs follow the monotonic clock, so jumps of the wall clock neither repeat nor stall them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvbus.core.jobs import Job
 from kvbus.runtime.scheduler import Every, Scheduler, SteadyTime
 
 
-def test_the_time_of_jobs_is_the_monotonic_clocks_whatever_the_wall_clock_says() -> None:
+def test_job_time_follows_the_monotonic_clock() -> None:
     seconds = 50.0
     steady = SteadyTime(lambda: seconds)
     begun = steady.now()
@@ -20,7 +20,7 @@ def test_the_time_of_jobs_is_the_monotonic_clocks_whatever_the_wall_clock_says()
     assert datetime.now(steady) - begun == timedelta(seconds=3.5)
 
 
-def test_what_was_missed_is_not_made_up_for() -> None:
+def test_missed_runs_are_not_caught_up() -> None:
     steady = SteadyTime(lambda: 50.0)
     now, every = steady.now(), Every(2.0)
     assert every.get_next_fire_time(None, now) == now + timedelta(seconds=2)
@@ -28,7 +28,7 @@ def test_what_was_missed_is_not_made_up_for() -> None:
     assert every.get_next_fire_time(now - timedelta(days=365), now) == now + timedelta(seconds=2)
 
 
-def test_runs_whose_time_passed_while_the_loop_was_held_up_are_counted() -> None:
+def test_runs_missed_while_the_loop_was_blocked_are_counted() -> None:
     seconds, runs = 50.0, []
     jobs = [Job(name=name, every_seconds=every, run=lambda: runs.append(0)) for name, every in (("a", 2), ("b", 100))]
 
@@ -39,12 +39,12 @@ def test_runs_whose_time_passed_while_the_loop_was_held_up_are_counted() -> None
         told: list[int] = []
         for later in (2.5, 7.0):
             seconds += later
-            scheduler.pull("b")  # The library looks at all jobs then, as it does when one is due.
+            scheduler.pull("b")  # APScheduler now checks all jobs, as it does when one is due.
             while len(runs) < 2 * (len(told) + 1):
                 await asyncio.sleep(0)
             told.append(scheduler.missed_total)
         scheduler.stop()
         return told
 
-    # Runs of a are due at 2, and then at 4, 6 and 8: the first of each group is late, the others never come.
+    # Job a is due at 2, and then at 4, 6 and 8. The first run of each group is late, and the others are missed.
     assert asyncio.run(held_up()) == [0, 2]

@@ -1,4 +1,4 @@
-"""A process that must go on says what it can: standard error that is full, closed or read by nobody changes nothing."""
+"""A process keeps running when its standard error is full, closed or has no reader."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvbus.runtime.standard_error import BackgroundWriter
 from tests.live.command_server import environment
 
 PIPE_BYTES = 4096
-# Says much more than a pipe takes, in every way that a node has, and ends as a node does after a bug.
+# This script writes more than a pipe holds, through each of a node's logging paths, and then exits as after a bug.
 TALKATIVE = """
 import logging, os, warnings
 from kvbus.runtime.logs import configure_logs
@@ -52,7 +52,7 @@ if __name__ == "__main__":
 
 @pytest.fixture
 def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
-    """Give the two ends of a small pipe; who writes to it has no moment for last words."""
+    """Yield both ends of a small pipe, and disable the writer's grace period for its final output."""
     monkeypatch.setattr(standard_error, "_LAST_WORDS_SECONDS", 0.0)
     reading, writing = os.pipe()
     fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
@@ -60,7 +60,7 @@ def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
     os.close(writing)
 
 
-def test_a_pipe_that_nobody_reads_holds_up_nobody(pipe: tuple[int, int]) -> None:
+def test_unread_pipe_does_not_block_the_writer(pipe: tuple[int, int]) -> None:
     writer = BackgroundWriter(pipe[1])
     for _ in range(10_000):
         assert writer.write(bytes(PIPE_BYTES)) == PIPE_BYTES
@@ -68,10 +68,10 @@ def test_a_pipe_that_nobody_reads_holds_up_nobody(pipe: tuple[int, int]) -> None
     os.close(pipe[0])
 
 
-def test_a_line_after_one_that_was_cut_is_whole(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_line_after_a_truncated_one_is_complete(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standard_error, "_LAST_WORDS_SECONDS", 60.0)
     reading, writing = pipe
-    # What does not fit is refused, as by a full disk.
+    # A non-blocking pipe rejects the excess bytes, as a full disk does.
     os.set_blocking(writing, False)
     writer = BackgroundWriter(writing)
     writer.write(b"x" * 2 * PIPE_BYTES + b"\n")
@@ -85,7 +85,7 @@ def test_a_line_after_one_that_was_cut_is_whole(pipe: tuple[int, int], monkeypat
 
 
 @pytest.mark.parametrize("kind", ["full", "closed", "unread"])
-def test_a_node_that_cannot_be_heard_goes_on_and_ends_at_a_bug(kind: str) -> None:
+def test_node_with_unusable_stderr_keeps_running_and_exits_on_a_bug(kind: str) -> None:
     reading, writing = os.pipe()
     if kind == "full":
         os.close(writing)
@@ -97,7 +97,7 @@ def test_a_node_that_cannot_be_heard_goes_on_and_ends_at_a_bug(kind: str) -> Non
     assert (done.stdout, done.returncode) == (b"goes on\n", 1)
 
 
-def test_a_node_that_can_be_heard_says_everything_to_its_last_word(tmp_path: Path) -> None:
+def test_node_with_working_stderr_loses_no_output_at_exit(tmp_path: Path) -> None:
     with (tmp_path / "log").open("wb") as log:
         command = [sys.executable, "-c", TALKATIVE]
         subprocess.run(command, env=environment(), stdout=subprocess.DEVNULL, stderr=log, check=False, timeout=20)
@@ -108,7 +108,7 @@ def test_a_node_that_can_be_heard_says_everything_to_its_last_word(tmp_path: Pat
     assert "a bug" in said[-1]["exception"]
 
 
-def test_a_worker_whose_words_nobody_reads_does_its_job(tmp_path: Path) -> None:
+def test_worker_with_unread_stderr_completes_its_job(tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(WORKER)
     reading, writing = os.pipe()
     command = [sys.executable, str(tmp_path / "worker.py")]
@@ -126,7 +126,7 @@ def test_a_log_file_stays_small_and_keeps_its_newest_lines(tmp_path: Path, monke
         for number in range(1000):
             writer.write(b"%d\n" % number)
         writer.close()
-        # What another process with the same standard error says from now on is there, too.
+        # Later output of another process that shares this standard error is kept too.
         os.write(log.fileno(), b"1000\n")
     assert sorted(tmp_path.iterdir()) == [file, older]
     assert 1000 <= older.stat().st_size <= 1010 > file.stat().st_size
@@ -134,9 +134,7 @@ def test_a_log_file_stays_small_and_keeps_its_newest_lines(tmp_path: Path, monke
     assert kept == list(range(kept[0], 1001))
 
 
-def test_a_file_that_has_taken_the_place_of_the_log_is_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_that_replaced_the_log_is_not_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standard_error, "_MOST_FILE_BYTES", 10)
     file = tmp_path / "log"
     with file.open("ab") as log:

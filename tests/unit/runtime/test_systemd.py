@@ -1,4 +1,4 @@
-"""Whoever waits for a node's start is told when it serves, as sd_notify(3) says."""
+"""A node notifies the service manager when it is ready, as specified by sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.runtime.systemd import tell_serving
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_the_service_manager_hears_that_the_node_serves(
+def test_service_manager_is_notified_of_readiness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as way:
@@ -22,6 +22,6 @@ def test_the_service_manager_hears_that_the_node_serves(
 
 
 @pytest.mark.parametrize("address", ["", "vsock:2:1234", "/gone/notify"])
-def test_a_node_serves_where_nobody_listens(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
+def test_unusable_notify_socket_is_ignored(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", address)
     tell_serving()

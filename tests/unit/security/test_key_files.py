@@ -1,4 +1,4 @@
-"""Key files: as people save and edit them, and how keys are replaced while both are accepted."""
+"""Credentials files: creation, manual edits, and key rotation during which both keys are accepted."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from kvbus.security.new_keys import (
 
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
-    """Make a cluster's keys, and those of a client."""
+    """Create the credentials of a cluster and of one client."""
     make_cluster(tmp_path / "keys")
     add_client(tmp_path / "keys", "shop", "write", ["cart"])
     return tmp_path / "keys"
 
 
-def test_a_new_client_is_on_the_list_with_its_role_and_shows_the_clusters_key(keys: Path) -> None:
+def test_new_client_is_listed_with_its_role_and_has_the_cluster_public_key(keys: Path) -> None:
     key = client_key(keys / "shop.key")
     grant = client_grants(keys)[key.own.public]
     assert (grant.name, grant.role, grant.keyspaces) == ("shop", "write", ("cart",))
@@ -39,7 +39,7 @@ def test_a_new_client_is_on_the_list_with_its_role_and_shows_the_clusters_key(ke
     assert client_grants(keys)[client_key(keys / "admin.key").own.public].role == "admin"
 
 
-def test_secrets_are_their_owners_alone(keys: Path) -> None:
+def test_secret_files_are_readable_only_by_their_owner(keys: Path) -> None:
     modes = {path.name: path.stat().st_mode & 0o777 for path in keys.iterdir()}
     assert modes == {"admin.key": 0o600, "shop.key": 0o600, "cluster.key": 0o600, "clients.toml": 0o644}
     (keys / "shop.key").chmod(0o640)
@@ -47,7 +47,7 @@ def test_secrets_are_their_owners_alone(keys: Path) -> None:
         client_key(keys / "shop.key")
 
 
-def test_nothing_is_made_twice(keys: Path) -> None:
+def test_duplicates_and_invalid_names_are_rejected_without_changes(keys: Path) -> None:
     before = {path: path.read_bytes() for path in keys.iterdir()}
     with pytest.raises(ConfigError, match="is there already"):
         make_cluster(keys)
@@ -61,7 +61,7 @@ def test_nothing_is_made_twice(keys: Path) -> None:
     assert {path: path.read_bytes() for path in keys.iterdir()} == before
 
 
-def test_a_folder_with_another_clusters_admin_keeps_that_key(keys: Path) -> None:
+def test_existing_admin_key_is_not_overwritten(keys: Path) -> None:
     for name in ("cluster.key", "clients.toml"):
         (keys / name).unlink()
     before = (keys / "admin.key").read_bytes()
@@ -70,7 +70,7 @@ def test_a_folder_with_another_clusters_admin_keeps_that_key(keys: Path) -> None
     assert (keys / "admin.key").read_bytes() == before
 
 
-def test_keys_for_another_cluster_in_the_same_folder_stay_as_they_are(keys: Path, tmp_path: Path) -> None:
+def test_another_clusters_key_files_are_not_modified(keys: Path, tmp_path: Path) -> None:
     ours = tmp_path / "ours"
     ours.mkdir()
     theirs = (keys / "shop.key").rename(ours / "shop.key")
@@ -83,7 +83,7 @@ def test_keys_for_another_cluster_in_the_same_folder_stay_as_they_are(keys: Path
 
 
 @pytest.mark.parametrize("room", [0, 100, 150])
-def test_a_full_disk_leaves_no_half_of_a_clusters_keys(tmp_path: Path, room: int) -> None:
+def test_full_disk_leaves_no_partial_credentials(tmp_path: Path, room: int) -> None:
     with _files_of_at_most(room), pytest.raises(OSError, match="too large"):
         make_cluster(tmp_path / "keys")
     assert list(tmp_path.iterdir()) == []
@@ -91,7 +91,7 @@ def test_a_full_disk_leaves_no_half_of_a_clusters_keys(tmp_path: Path, room: int
     assert client_grants(tmp_path / "keys")
 
 
-def test_a_full_disk_costs_no_key_that_is_there(keys: Path) -> None:
+def test_full_disk_does_not_destroy_existing_keys(keys: Path) -> None:
     before = {path: path.read_bytes() for path in keys.iterdir()}
     for change in (
         replace_cluster_key,
@@ -113,7 +113,7 @@ def _files_of_at_most(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
-def test_while_a_clients_key_is_replaced_both_are_accepted_and_comments_stay(keys: Path) -> None:
+def test_client_key_rotation_accepts_both_keys_and_keeps_comments(keys: Path) -> None:
     clients = keys / "clients.toml"
     clients.write_text(clients.read_text().replace("[shop]", "# ask Ann\n[shop]  # the till"))
     seen = [client_key(keys / "shop.key").own.public]
@@ -130,7 +130,7 @@ def test_while_a_clients_key_is_replaced_both_are_accepted_and_comments_stay(key
         replace_client_key(keys, "web")
 
 
-def test_a_list_of_clients_that_is_a_link_stays_one(keys: Path, tmp_path: Path) -> None:
+def test_symlinked_client_list_stays_a_symlink(keys: Path, tmp_path: Path) -> None:
     kept = (keys / "clients.toml").rename(tmp_path / "kept.toml")
     (keys / "clients.toml").symlink_to(kept)
     add_client(keys, "web", "read", [])
@@ -138,7 +138,7 @@ def test_a_list_of_clients_that_is_a_link_stays_one(keys: Path, tmp_path: Path) 
     assert "[web]" in kept.read_text()
 
 
-def test_while_the_clusters_key_is_replaced_clients_take_both(keys: Path) -> None:
+def test_clients_accept_both_keys_during_cluster_key_rotation(keys: Path) -> None:
     (old,) = cluster_keys(keys)
     own = client_key(keys / "shop.key").own
     replace_cluster_key(keys)
@@ -151,7 +151,7 @@ def test_while_the_clusters_key_is_replaced_clients_take_both(keys: Path) -> Non
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_are_read_as_editors_save_them(keys: Path, encoding: str) -> None:
+def test_windows_encodings_and_line_endings_are_read(keys: Path, encoding: str) -> None:
     before = cluster_keys(keys), set(client_grants(keys)), client_key(keys / "shop.key")
     for path in keys.iterdir():
         path.write_bytes(path.read_text().replace("\n", "\r\n").encode(encoding))
@@ -173,13 +173,13 @@ def test_files_are_read_as_editors_save_them(keys: Path, encoding: str) -> None:
         ("[shop\n", "cannot be read"),
     ],
 )
-def test_a_wrong_list_of_clients_is_refused_with_its_fix(keys: Path, text: str, told: str) -> None:
+def test_invalid_client_list_is_rejected_with_the_fix(keys: Path, text: str, told: str) -> None:
     (keys / "clients.toml").write_text(text.replace("KEY", client_key(keys / "shop.key").own.public.decode()))
     with pytest.raises(ConfigError, match=told):
         client_grants(keys)
 
 
-def test_the_wrong_file_is_named_as_such(keys: Path) -> None:
+def test_wrong_missing_or_invalid_key_file_is_reported(keys: Path) -> None:
     with pytest.raises(ConfigError, match="is no client's key file"):
         client_key(keys / "cluster.key")
     with pytest.raises(ConfigError, match="there is no file"):
@@ -189,7 +189,7 @@ def test_the_wrong_file_is_named_as_such(keys: Path) -> None:
         cluster_keys(keys)
 
 
-def test_a_file_of_another_user_is_told_with_who_needs_it(keys: Path) -> None:
+def test_unreadable_key_file_error_names_the_uid(keys: Path) -> None:
     is_root = os.geteuid() == 0
     (keys / "cluster.key").chmod(0)
     if is_root:

@@ -1,4 +1,4 @@
-"""Names are looked up beside each other, and an answer is kept while there is no newer one."""
+"""Host names are resolved concurrently, and a result is kept until a newer one arrives."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def answer_of(names: HostNames, host: str, unlike: Sequence[str] = ()) -> Sequen
     return found
 
 
-def test_a_lookup_that_hangs_keeps_no_later_one_and_no_other_name_waiting() -> None:
+def test_hanging_lookup_does_not_block_other_lookups() -> None:
     end, asked = Event(), []
 
     def hang_at_first(host: str) -> Sequence[str]:
@@ -40,7 +40,7 @@ def test_a_lookup_that_hangs_keeps_no_later_one_and_no_other_name_waiting() -> N
         end.set()
 
 
-def test_a_name_without_an_address_keeps_the_one_that_it_had() -> None:
+def test_failed_lookup_keeps_the_previous_address() -> None:
     answers: list[Sequence[str]] = [["10.0.0.1"]]
 
     def forget(_host: str) -> Sequence[str]:
@@ -56,6 +56,6 @@ def test_a_name_without_an_address_keeps_the_one_that_it_had() -> None:
     assert names.addresses("n1") == ["10.0.0.1"]
 
 
-def test_addresses_come_once_each_and_numeric() -> None:
+def test_resolved_addresses_are_unique_and_numeric() -> None:
     assert set(resolve("localhost")) <= {"127.0.0.1", "::1"}
     assert len(resolve("127.0.0.1")) == 1

@@ -1,7 +1,7 @@
-"""A judge of small register histories that tries every order, and the histories that are tried on it.
+"""A brute-force linearizability checker for small register histories, and a generator of such histories.
 
-It shares nothing with the checker: no windows, no memory of states, no floors. An order is legal if every revision
-that was told names one state of the key, and these revisions grow from state to state.
+It tries every order and shares nothing with the real checker, so it has no windows, memoised states or floors. An order
+is legal if every reported revision identifies one state of the key, and these revisions increase from state to state.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _VALUES = ("a", "b", "c", "d", "e", "f", "g")
 
 @dataclass
 class Stage:
-    """One state of the key: its value, and what was told about its revision."""
+    """One state of the key: its value, and the revisions that replies have confirmed or ruled out."""
 
     value: str | None
     told: set[int] = field(default_factory=set[int])
@@ -26,7 +26,7 @@ class Stage:
 
 
 def is_linearizable(operations: Sequence[Operation]) -> bool:
-    """Try every order of every choice of unknown writes; all operations have one key."""
+    """Try every order of every subset of the writes with unknown outcomes. All operations must have the same key."""
     shown = [each for each in operations if each.answered or (each.outcome == "unknown" and each.op != "get")]
     if any(len(each.found or ()) > 1 for each in shown):
         return False
@@ -47,7 +47,7 @@ def _precedes(first: Operation, second: Operation) -> bool:
 
 
 def is_legal(order: Sequence[Operation]) -> bool:
-    """Say whether the operations, one after the other, give the answers that were given."""
+    """Return whether running the operations sequentially produces the recorded replies."""
     stages = [Stage(None, told={0})]
     for each in order:
         last = stages[-1]
@@ -83,10 +83,10 @@ def _revisions_grow(stages: Sequence[Stage]) -> bool:
 
 
 def small_history(random: Random) -> History:
-    """Return up to seven operations on one key; about half of these histories have no legal order.
+    """Return up to seven operations on one key. About half of these histories have no legal order.
 
-    A register does them one after the other at moments inside their times. Some answers are then made unknown, some
-    revisions are forgotten, and some answers are changed.
+    A register applies each operation at an instant within its interval. Some outcomes are then made unknown, some
+    revisions are omitted, and some replies are falsified.
     """
     register = _Register(random)
     span = random.choice((4, 8, 14, 30))
@@ -97,7 +97,7 @@ def small_history(random: Random) -> History:
 
 
 class _Register:
-    """A register that answers, and an unreliable witness of its answers."""
+    """A register whose replies are recorded unreliably."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -113,7 +113,7 @@ class _Register:
         return 0 if self.value is None else self.rev
 
     def operation(self, moment: int) -> Operation:
-        """Do a random operation at this moment."""
+        """Perform a random operation at this instant."""
         luck = self.random
         op: Kind = luck.choice(("put", "put", "get", "get", "get", "delete", "cas"))
         begun = Operation(
@@ -135,7 +135,7 @@ class _Register:
         return self.answer(begun, end)
 
     def apply(self, begun: Operation) -> bool:
-        """Apply a write; False where a cas finds another revision."""
+        """Apply a write. Return False if a cas finds a different revision."""
         if begun.op == "cas" and begun.expected != self.shown_rev:
             return False
         if begun.op != "get":
@@ -143,7 +143,7 @@ class _Register:
         return True
 
     def answer(self, begun: Operation, end: int) -> Operation:
-        """Answer, as a rule with the truth."""
+        """Return the completed operation, whose reply is usually truthful."""
         has_rev = self.random.random() < self.remembers
         lie = self.random.choice((-1, 1, 2)) if self.random.random() < self.lies else 0
         if not self.apply(begun):

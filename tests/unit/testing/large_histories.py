@@ -1,4 +1,4 @@
-"""Large histories of one key: many clients at once, slow answers, unknown outcomes; and violations planted in them."""
+"""Large single-key histories with concurrent clients, slow replies, unknown outcomes and injected violations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.testing import History, Kind, Operation
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """What clients do: how many there are, what they ask, and how much the history tells."""
+    """A workload: the number of clients, their operations, and how much the history records."""
 
     clients: int = 10
     operations: int = 1_000
@@ -23,7 +23,7 @@ class Load:
 
 @dataclass(frozen=True, kw_only=True)
 class _Call:
-    """An operation before it is done; the register does it at ``moment``."""
+    """A planned operation, which the register applies at ``moment``."""
 
     moment: float
     number: int
@@ -33,7 +33,7 @@ class _Call:
 
 
 def legal_history(load: Load, seed: int) -> History:
-    """Return what the clients of a register are told; every value is written once unless ``values`` are few."""
+    """Return a linearizable register history. Each written value is unique unless ``load.values`` is set."""
     random = Random(seed)
     calls = sorted(_calls(load, random), key=lambda call: call.moment)
     unknown = frozenset(random.sample(range(len(calls)), load.unknown))
@@ -86,7 +86,10 @@ def _answered(asked: Operation, value: str | None, rev: int | None, conflicts: b
 
 
 def with_stale_read(history: History, at_share: float) -> tuple[History, Operation]:
-    """Return the history with one read, after this share of it, that tells what a read half a second before told."""
+    """Make one read after the fraction ``at_share`` of the history stale, and return the history and that read.
+
+    The stale read repeats the result of a read that finished at least half a second earlier.
+    """
     operations = list(history.operations)
     first = int(len(operations) * at_share)
     for place, late in enumerate(operations[first:], first):

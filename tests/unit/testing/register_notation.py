@@ -1,4 +1,4 @@
-"""Reads register_histories.txt: histories drawn as timelines, with their verdicts."""
+"""The parser of register_histories.txt, which has histories drawn as timelines and their expected verdicts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _OUTCOMES: dict[str, Outcome] = {"]": "ok", "!": "failed", "?": "unknown", "": "
 
 @dataclass(frozen=True)
 class Drawn:
-    """A history from the file, its verdict, and in an illegal one the operation that is marked."""
+    """A history from the file, its verdict, and the marked operation if the history is illegal."""
 
     name: str
     legal: bool
@@ -29,12 +29,11 @@ class Drawn:
 
 
 def drawn_history(text: str) -> History:
-    """Return the history of these lines."""
+    """Parse a history from timeline notation."""
     return History(tuple(_operation(line)[0] for line in text.splitlines() if line))
 
 
 def drawn_histories() -> list[Drawn]:
-    """Return all histories of the file."""
     return list(_parsed(_FILE.read_text(encoding="utf-8")))
 
 

@@ -1,7 +1,11 @@
-"""Set histories as short lines: ``1 add x 0 1`` is an add from second 0 to 1, ``0 ?`` had no answer, ``0 1?`` gave up.
+"""A compact notation for set histories, with one operation per line.
 
-``9 read* x,y 20 21 n1`` is a final read at n1 that found x and y; ``-`` found nothing. ``2 remove x x,y 4 5`` has seen
-x and y, ``2 remove x 4 5`` does not say. ``1 !add x 0 1`` was refused. A line may begin with a key: ``s: 1 add x 0 1``.
+- ``1 add x 0 1`` is an add by client 1 from second 0 to 1. With ``0 ?`` it had no reply, and with ``0 1?`` it timed
+  out.
+- ``9 read* x,y 20 21 n1`` is a final read at n1 that found x and y. ``-`` means that it found nothing.
+- ``2 remove x x,y 4 5`` is a remove that had seen x and y. ``2 remove x 4 5`` does not record what it had seen.
+- ``1 !add x 0 1`` was rejected.
+- A line may begin with a key, as in ``s: 1 add x 0 1``.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ _LINE = re.compile(
 
 
 def set_history(text: str) -> History:
-    """Return the history of these lines."""
+    """Parse a history from this notation."""
     return History(tuple(_operation(line.strip()) for line in text.splitlines() if line.strip()))
 
 

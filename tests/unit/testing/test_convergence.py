@@ -1,4 +1,4 @@
-"""In the end all replicas hold the same: by their final reads, and by their digests."""
+"""The convergence checkers, which compare replicas by their final reads and by their digests."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from kvbus.testing import History, Operation, convergence, digests_converged
 from tests.unit.testing.set_notation import set_history
 
 
-def test_nodes_that_show_the_same_have_converged() -> None:
+def test_nodes_with_equal_final_reads_have_converged() -> None:
     verdict = convergence(set_history("8 read* x,y 5 6 n1\n 9 read* y,x 5 6 n2\n 9 read* x,y 7 8 n3"))
     assert verdict.ok is True
     assert verdict.reason == "all nodes agree on 1 key, in 3 final reads"
 
 
-def test_nodes_that_differ_are_told_with_what_they_alone_have() -> None:
+def test_diverged_nodes_are_reported_with_their_extra_values() -> None:
     verdict = convergence(set_history("8 read* x,y,z 5 6 n1\n 9 read* z 5 6 n2\n 9 read* z,y 7 8 n3"))
     assert verdict.ok is False
     assert verdict.reason == (
@@ -34,27 +34,27 @@ def test_siblings_in_another_order_are_the_same() -> None:
     assert convergence(History(tuple(gets))).ok is True
 
 
-def test_reads_before_the_end_do_not_count() -> None:
+def test_non_final_reads_are_ignored() -> None:
     text = "8 read x 1 2 n1\n 8 read* x,y 5 6 n1\n 9 read* x,y 5 6 n2\n 9 read - 7 8 n2"
     assert convergence(set_history(text)).ok is True
 
 
-def test_a_node_that_does_not_answer_leaves_it_undecided() -> None:
+def test_unanswered_final_read_is_undecided() -> None:
     verdict = convergence(set_history("8 read* x 5 6 n1\n 9 read* x 5 6 n2\n 9 !read* 5 6 n3"))
     assert verdict.ok is None
     assert verdict.reason == 'final reads had no answer: n3 for key "s"; read again when the nodes are back'
 
 
-def test_a_node_that_answers_a_second_time_has_answered() -> None:
+def test_successful_retry_of_a_final_read_counts() -> None:
     assert convergence(set_history("8 read* x 5 6 n1\n 9 !read* 5 6 n2\n 9 read* x 7 8 n2")).ok is True
 
 
-def test_one_node_has_nobody_to_agree_with() -> None:
+def test_single_node_is_undecided() -> None:
     verdict = convergence(set_history("8 read* x 5 6 n1\n 9 read* x 7 8 n1"))
     assert (verdict.ok, verdict.judged) == (None, 0)
 
 
-def test_of_many_keys_those_that_differ_are_told() -> None:
+def test_only_diverged_keys_are_reported() -> None:
     text = "\n".join(f"k{n}: 8 read* x 5 6 n1\n k{n}: 8 read* {'x' if n else 'y'} 5 6 n2" for n in range(5))
     verdict = convergence(set_history(text))
     assert verdict.reason == '1 of 5 keys differ between nodes: key "k0": n1 has "x"; n2 has "y"'
@@ -66,13 +66,13 @@ def test_equal_digests_have_converged() -> None:
     assert verdict.reason == "all holders agree on 3 partitions"
 
 
-def test_digests_that_differ_are_told_by_partition_and_node() -> None:
+def test_differing_digests_are_reported_by_partition_and_node() -> None:
     verdict = digests_converged({"n1": {0: b"a", 1: b"x"}, "n2": {0: b"b", 1: b"x"}, "n3": {0: b"a", 1: b"y"}})
     assert verdict.ok is False
     assert verdict.reason == "2 of 2 partitions differ: partition 0: n1=n3 ≠ n2 and 1 more"
     assert verdict.details == ("partition 0: n1=n3 ≠ n2", "partition 1: n1=n2 ≠ n3")
 
 
-def test_digests_without_a_second_holder_prove_nothing() -> None:
+def test_digests_without_a_second_replica_are_undecided() -> None:
     verdict = digests_converged({"n1": {0: 7}, "n2": {1: 7}})
     assert (verdict.ok, verdict.judged) == (None, 0)

@@ -1,4 +1,4 @@
-"""What belongs into a history, and how one is recorded."""
+"""Validation of the operations in a history, and the recorder."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from kvbus.testing import Kind, Operation, Recorder
         ({"op": "get", "outcome": "fine"}, "outcome must be one of ok, failed, unknown, not 'fine'"),
     ],
 )
-def test_what_does_not_fit_together_is_refused_with_its_mend(fields: dict[str, Any], fix: str) -> None:
+def test_inconsistent_operation_is_rejected_with_the_fix(fields: dict[str, Any], fix: str) -> None:
     whole: dict[str, Any] = {"client": 1, "key": "k", "start": 1.0, **fields}
     with pytest.raises(HistoryError) as refused:
         Operation(**whole)
@@ -65,7 +65,7 @@ def test_what_does_not_fit_together_is_refused_with_its_mend(fields: dict[str, A
         ),
     ],
 )
-def test_an_operation_is_one_line_for_people(operation: Operation, line: str) -> None:
+def test_operation_is_described_in_one_line(operation: Operation, line: str) -> None:
     assert operation.describe().startswith(line)
 
 
@@ -77,7 +77,7 @@ def test_a_conflict_is_an_answer_and_a_refusal_is_not() -> None:
     assert not cas("no_quorum").answered
 
 
-def test_what_was_recorded_is_the_history() -> None:
+def test_recorder_builds_the_history() -> None:
     recorder = Recorder({"seed": 7})
     put = recorder.begin(1.0, 1, "put", "k", value="a", node="n1")
     get = recorder.begin(1.5, 2, "get", "k")
@@ -104,7 +104,7 @@ def test_a_second_answer_is_refused_and_changes_nothing() -> None:
     assert recorder.history().operations[0].error == "timeout"
 
 
-def test_an_answer_that_does_not_fit_leaves_the_operation_under_way() -> None:
+def test_invalid_answer_leaves_the_operation_in_flight() -> None:
     recorder = Recorder()
     call = recorder.begin(1.0, 1, "get", "k")
     with pytest.raises(HistoryError, match="needs found"):
@@ -112,7 +112,7 @@ def test_an_answer_that_does_not_fit_leaves_the_operation_under_way() -> None:
     assert recorder.end(call, 2.0, "ok", found=()).found == ()
 
 
-def test_what_begins_at_the_instant_of_an_end_is_later_in_the_history() -> None:
+def test_recorded_times_are_strictly_increasing() -> None:
     recorder = Recorder()
     first = recorder.begin(5.0, 1, "delete", "k")
     recorder.end(first, 5.0, "ok")

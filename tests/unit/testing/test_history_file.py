@@ -1,4 +1,4 @@
-"""A history's file is read as it was written, and a wrong line is named with its fix."""
+"""History files round-trip, and an invalid line is reported with the fix."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.unit.testing.exhaustive_judge import small_history
 HEADER = '{"kvbus_history": 1}'
 
 
-def test_random_histories_are_read_as_they_were_written(tmp_path: Path) -> None:
+def test_random_histories_round_trip(tmp_path: Path) -> None:
     for seed in range(200):
         history = History(small_history(Random(seed)).operations, {"seed": seed, "mode": "cp"})
         write_history(history, tmp_path / "h.jsonl")
         assert read_history(tmp_path / "h.jsonl") == history
 
 
-def test_every_field_survives_and_those_that_are_not_set_are_left_out() -> None:
+def test_all_fields_round_trip_and_unset_ones_are_omitted() -> None:
     full = Operation(
         client=1, op="get", key="ключ\u2028", start=0.1, end=0.30000000000000004, outcome="ok", found=("é", "\udcff\n"),
         rev=2, degraded=True, error="e", node="n1", final=True,
@@ -35,23 +35,23 @@ def test_every_field_survives_and_those_that_are_not_set_are_left_out() -> None:
     }  # fmt: skip
 
 
-def test_one_array_is_read_like_lines() -> None:
+def test_json_array_is_read_like_json_lines() -> None:
     history = small_history(Random(3))
     lines = list(history_lines(history))
     assert parsed_history(f" [{','.join(lines)}]\n") == history
 
 
-def test_what_separates_lines_elsewhere_may_stand_in_a_text() -> None:
+def test_unicode_line_separators_are_allowed_in_strings() -> None:
     line = '{"client": 1, "op": "get", "key": "a\u2028b\x85c", "start": 0}'
     assert parsed_history(f"{HEADER}\n{line}\n").operations[0].key == "a\u2028b\x85c"
 
 
-def test_empty_lines_and_a_foreign_line_end_are_let_through() -> None:
+def test_empty_lines_and_crlf_are_accepted() -> None:
     text = f'{HEADER}\r\n\r\n{{"client": 1, "op": "get", "key": "k", "start": 0, "end": null}}\r\n\n'
     assert parsed_history(text.encode()).operations == (Operation(client=1, op="get", key="k", start=0),)
 
 
-def test_a_whole_number_may_have_a_point() -> None:
+def test_integer_may_be_written_as_a_float() -> None:
     line = '{"client": 1.0, "op": "cas", "key": "k", "start": 0.0, "expected": 2.0}'
     [operation] = parsed_history(f"{HEADER}\n{line}\n").operations
     assert [repr(number) for number in (operation.client, operation.expected)] == ["1", "2"]
@@ -88,14 +88,14 @@ def test_a_whole_number_may_have_a_point() -> None:
         ('{"client": 1, "op": "put", "key": "k", "start": 0}', "line 3: a put needs value; record what the client s"),
     ],
 )
-def test_a_wrong_line_is_named_with_its_mend(line: str, told: str) -> None:
+def test_invalid_line_is_reported_with_the_fix(line: str, told: str) -> None:
     good = '{"client": 1, "op": "get", "key": "k", "start": 0}'
     with pytest.raises(HistoryError) as refused:
         parsed_history(f"{HEADER}\n{good}\n{line}\n{good}\n")
     assert told in str(refused.value)
 
 
-def test_a_wrong_object_of_an_array_is_named_by_its_place() -> None:
+def test_invalid_array_element_is_reported_by_its_position() -> None:
     with pytest.raises(HistoryError, match="operation 2: an operation is an object"):
         parsed_history(f'[{HEADER}, {{"client": 1, "op": "get", "key": "k", "start": 0}}, 7]')
 
@@ -106,22 +106,22 @@ def test_a_history_begins_with_its_header(text: str) -> None:
         parsed_history(text)
 
 
-def test_a_newer_history_is_for_a_newer_kvbus() -> None:
+def test_newer_history_version_is_rejected() -> None:
     with pytest.raises(HistoryError, match="it is of version 2, and this kvbus reads version 1; use a newer kvbus"):
         parsed_history('{"kvbus_history": 2}')
 
 
-def test_a_field_that_stands_there_twice_is_refused() -> None:
+def test_duplicate_field_is_rejected() -> None:
     with pytest.raises(HistoryError, match="line 2: 'key' stands there twice"):
         parsed_history(f'{HEADER}\n{{"client": 1, "op": "get", "key": "a", "key": "b", "start": 0}}')
 
 
-def test_what_is_no_utf8_is_told_where() -> None:
+def test_invalid_utf8_is_reported_with_its_offset() -> None:
     with pytest.raises(HistoryError, match="byte 21 is no UTF-8; write the history as UTF-8"):
         parsed_history(HEADER.encode() + b"\n\xff")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_history_that_windows_has_saved_is_read(encoding: str) -> None:
+def test_windows_encodings_and_line_endings_are_read(encoding: str) -> None:
     text = '{"kvbus_history": 1}\r\n{"client": 1, "op": "get", "key": "é", "start": 1}\r\n'
     assert parsed_history(text.encode(encoding)) == parsed_history(text)

@@ -1,4 +1,4 @@
-"""Known histories with known verdicts, judged by the checker and by a judge that tries every order."""
+"""Histories with known verdicts, checked by both the linearizability checker and the brute-force checker."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ def test_there_are_enough_of_both_verdicts() -> None:
 
 
 @pytest.mark.parametrize("drawn", DRAWN, ids=by_name)
-def test_the_verdict_is_the_known_one(drawn: Drawn) -> None:
+def test_checker_gives_the_expected_verdict(drawn: Drawn) -> None:
     verdict = linearizability(drawn.history)
     assert verdict.ok is drawn.legal, verdict.reason
 
 
 @pytest.mark.parametrize("drawn", DRAWN, ids=by_name)
-def test_trying_every_order_comes_to_the_same_verdict(drawn: Drawn) -> None:
+def test_brute_force_gives_the_expected_verdict(drawn: Drawn) -> None:
     keys = drawn.history.by_key(("put", "get", "delete", "cas")).values()
     assert all(is_linearizable(operations) for operations in keys) is drawn.legal
 
 
 @pytest.mark.parametrize("drawn", [drawn for drawn in DRAWN if not drawn.legal], ids=by_name)
-def test_the_answer_that_does_not_fit_is_named(drawn: Drawn) -> None:
+def test_violating_operation_is_named(drawn: Drawn) -> None:
     assert drawn.culprit is not None
     reason = linearizability(drawn.history).reason
     assert reason.startswith(f'key "{drawn.culprit.key}": ')
@@ -42,6 +42,6 @@ def test_the_answer_that_does_not_fit_is_named(drawn: Drawn) -> None:
 
 
 @pytest.mark.parametrize("drawn", DRAWN, ids=by_name)
-def test_the_order_of_the_lines_means_nothing(drawn: Drawn) -> None:
+def test_line_order_does_not_affect_the_verdict(drawn: Drawn) -> None:
     turned = History(tuple(reversed(drawn.history.operations)))
     assert linearizability(turned).ok is drawn.legal

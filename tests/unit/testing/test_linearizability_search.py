@@ -1,4 +1,4 @@
-"""The search against a judge that tries every order, and on histories as large as real ones."""
+"""The linearizability search, compared with the brute-force checker and run on histories of realistic size."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ LOADS = {
     "mostly writes": Load(revisions=False, kinds=("put", "put", "put", "get")),
     "hardly any writes": Load(revisions=False, kinds=("put", "get", "get", "get", "get", "get")),
 }
-# One state an operation is what a search without a wrong turn visits; each of these has 10,000.
+# A search without backtracking visits one state per operation, and each of these loads has 10,000 operations.
 MOST_VISITED = 40_000
 
 
-def test_every_small_history_gets_the_verdict_of_trying_all_orders() -> None:
+def test_search_agrees_with_brute_force_on_small_histories() -> None:
     illegal = 0
     for seed in range(SMALL_HISTORIES):
         history = small_history(Random(seed))
@@ -37,7 +37,7 @@ def test_every_small_history_gets_the_verdict_of_trying_all_orders() -> None:
     assert SMALL_HISTORIES // 5 < illegal < SMALL_HISTORIES * 4 // 5
 
 
-def test_an_order_that_is_found_is_legal_and_keeps_to_the_times() -> None:
+def test_found_order_is_legal_and_respects_real_time() -> None:
     for seed in range(SMALL_HISTORIES // 5):
         history = small_history(Random(seed))
         narrowed = windows(entries(list(history.operations)))
@@ -81,7 +81,7 @@ def test_few_values_and_no_revisions_are_decided_too() -> None:
 
 
 def _hard_history() -> History:
-    """Return many concurrent writes of two values, unknown or not, and reads that no order of them satisfies."""
+    """Return many concurrent writes of two values, and reads that no order of those writes satisfies."""
     puts = [Operation(client=n, op="put", key="k", start=0, end=90, outcome="ok", value="ab"[n % 2]) for n in range(8)]
     values = "ababababa"
     gets = [
@@ -91,7 +91,7 @@ def _hard_history() -> History:
     return History((*puts, *gets))
 
 
-def test_a_search_that_its_budget_ends_is_undecided_which_is_a_failure() -> None:
+def test_exhausted_budget_is_undecided_and_does_not_pass() -> None:
     assert linearizability(_hard_history()).ok is False
     verdict = linearizability(_hard_history(), budget=20)
     assert verdict.ok is None
@@ -102,7 +102,7 @@ def test_a_search_that_its_budget_ends_is_undecided_which_is_a_failure() -> None
     assert verdict.counters["visited"] == 20
 
 
-def test_the_states_that_a_search_visited_are_the_budget_that_it_needs() -> None:
+def test_visited_count_is_the_minimum_budget() -> None:
     needed = int(linearizability(_hard_history()).counters["visited"])
     verdict = linearizability(_hard_history(), budget=needed)
     assert verdict.ok is False
@@ -110,13 +110,13 @@ def test_the_states_that_a_search_visited_are_the_budget_that_it_needs() -> None
     assert linearizability(_hard_history(), budget=needed - 1).ok is None
 
 
-def test_a_violation_whose_place_the_budget_cannot_tell_is_told_with_its_time() -> None:
+def test_violation_not_located_within_the_budget_is_reported_by_time() -> None:
     calm = [
         Operation(client=30, op="put", key="k", start=n / 10, end=n / 10 + 0.05, outcome="ok", value=f"c{n}")
         for n in range(5)
     ]
     hard = [replace(each, start=each.start + 1, end=(each.end or 0) + 1) for each in _hard_history().operations]
-    # The last read proves at once that there is no order; where the order ended before is a question for a search.
+    # The last read proves at once that no legal order exists. Finding the first violation still needs a search.
     late = Operation(client=31, op="get", key="k", start=99, end=99.5, outcome="ok", found=("never written",))
     verdict = linearizability(History((*calm, *hard, late)), budget=6)
     assert verdict.ok is False
@@ -124,12 +124,12 @@ def test_a_violation_whose_place_the_budget_cannot_tell_is_told_with_its_time() 
     assert verdict.reason.endswith("answers does not fit")
 
 
-def test_nothing_to_judge_is_no_success() -> None:
+def test_empty_history_is_undecided() -> None:
     verdict = linearizability(History(()))
     assert (verdict.ok, verdict.judged) == (None, 0)
 
 
-def test_a_violation_is_explained_with_the_longest_legal_beginning() -> None:
+def test_violation_is_explained_with_the_longest_legal_prefix() -> None:
     def told(client: int, op: str, start: float, end: float, value: str) -> Operation:
         if op == "put":
             return Operation(client=client, op="put", key="k", start=start, end=end, outcome="ok", value=value)

@@ -1,4 +1,4 @@
-"""Sets: what was acknowledged is there in the end, what was removed is not, and nothing comes from nowhere."""
+"""The lost-writes checker for sets, which detects lost, resurrected and invented elements."""
 
 from __future__ import annotations
 
@@ -88,13 +88,13 @@ WRONG = {
 
 
 @pytest.mark.parametrize("text", RIGHT.values(), ids=RIGHT)
-def test_what_may_happen_passes(text: str) -> None:
+def test_legal_set_history_passes(text: str) -> None:
     verdict = lost_writes(set_history(text))
     assert verdict.ok is True, verdict.reason
 
 
 @pytest.mark.parametrize(("text", "reason"), WRONG.values(), ids=WRONG)
-def test_what_must_not_happen_is_told_with_its_elements(text: str, reason: str) -> None:
+def test_violation_is_reported_with_its_elements(text: str, reason: str) -> None:
     verdict = lost_writes(set_history(text))
     assert verdict.ok is False
     assert verdict.reason == reason
@@ -106,29 +106,29 @@ def test_no_final_read_is_undecided() -> None:
     assert verdict.reason == 'there is no final read of "s"; read when all is repaired and mark the read final'
 
 
-def test_a_set_that_nobody_read_in_the_end_is_undecided_though_others_pass() -> None:
+def test_set_without_a_final_read_is_undecided_even_if_others_pass() -> None:
     verdict = lost_writes(set_history("a: 1 add x 0 1\n b: 1 add y 0 1\n a: 9 read* x 5 6"))
     assert verdict.ok is None
     assert '"b"' in verdict.reason
 
 
-def test_only_removals_that_were_acknowledged_and_had_seen_are_counted() -> None:
+def test_only_acknowledged_removes_of_observed_elements_are_counted() -> None:
     adds = "1 add x 0 1\n 1 add y 0 1\n 1 add z 0 1\n"
     verdict = lost_writes(set_history(f"{adds} 1 remove x 2 3\n 1 remove y 2 3?\n 2 remove z 2 3\n 9 read* y,z 5 6"))
     assert verdict.reason == "3 acknowledged elements, 1 removal: 1 final read as promised"
     assert verdict.counters["removed"] == 1
 
 
-def test_a_fault_outweighs_what_is_undecided() -> None:
+def test_violation_takes_precedence_over_undecided() -> None:
     assert lost_writes(set_history("a: 1 add x 0 1\n b: 1 add y 0 1\n a: 9 read* - 5 6")).ok is False
 
 
-def test_nothing_to_judge_is_no_success() -> None:
+def test_empty_history_is_undecided() -> None:
     verdict = lost_writes(History(()))
     assert (verdict.ok, verdict.judged) == (None, 0)
 
 
-def test_each_lost_element_is_told_with_its_add_and_the_read_that_misses_it() -> None:
+def test_lost_element_is_reported_with_its_add_and_the_read_that_missed_it() -> None:
     adds = "\n".join(f"{n} add {'abcdefghijkl'[n]} 0 1" for n in range(12))
     verdict = lost_writes(set_history(f"{adds}\n 20 read* i,j,k,l 5 6 n2"))
     assert verdict.reason == 'lost 8 of 12 acknowledged elements: "a", "b", "c", "d", "e", "f" and 2 more'
@@ -140,12 +140,12 @@ def test_each_lost_element_is_told_with_its_add_and_the_read_that_misses_it() ->
     assert verdict.counters["lost"] == len(verdict.details) == 8
 
 
-def test_a_resurrected_element_is_told_with_its_remove() -> None:
+def test_resurrected_element_is_reported_with_its_remove() -> None:
     (line,) = lost_writes(set_history("1 add x 0 1\n 1 remove x 2 3\n 9 read* x 5 6")).details
     assert 'client 1 add "x": ok, 0 to 1 s; client 1 remove "x": ok, 2 to 3 s; in it: client 9' in line
 
 
-def test_what_is_not_shown_is_counted() -> None:
+def test_truncated_details_show_the_remaining_count() -> None:
     adds = "\n ".join(f"1 add {letter} 0 1" for letter in "abcdefghijklmnopqrstuvwxy")
     details = lost_writes(set_history(f"{adds}\n 9 read* - 5 6")).details
     assert (len(details), details[-1]) == (21, "and 5 more")

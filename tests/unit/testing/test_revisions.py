@@ -1,4 +1,4 @@
-"""Revisions grow in real time."""
+"""The checker that revisions increase in real-time order."""
 
 from __future__ import annotations
 
@@ -88,13 +88,13 @@ def test_revisions_that_grow_pass(text: str) -> None:
 
 
 @pytest.mark.parametrize(("text", "reason"), WRONG.values(), ids=WRONG)
-def test_revisions_that_do_not_grow_are_told(text: str, reason: str) -> None:
+def test_non_increasing_revisions_are_reported(text: str, reason: str) -> None:
     verdict = growing_revisions(drawn_history(text))
     assert verdict.ok is False
     assert reason in verdict.reason
 
 
-def test_no_revision_at_all_is_no_success() -> None:
+def test_history_without_revisions_is_undecided() -> None:
     verdict = growing_revisions(drawn_history("  1 put a        [--]"))
     assert (verdict.ok, verdict.judged) == (None, 0)
     assert growing_revisions(History(())).ok is None
@@ -110,7 +110,7 @@ def test_a_linearizable_history_has_growing_revisions() -> None:
     assert told > 100
 
 
-def test_ten_thousand_operations_are_judged_by_their_revisions_alone() -> None:
+def test_ten_thousand_operations_are_checked_by_revisions_alone() -> None:
     history = legal_history(Load(), seed=4)
     assert growing_revisions(history).ok is True
     stale, read = with_stale_read(history, at_share=0.9)
