@@ -1,4 +1,4 @@
-"""Long work takes turns."""
+"""Scheduling of long-running background tasks."""
 
 from __future__ import annotations
 
@@ -29,6 +29,6 @@ def seconds_of_ten_turns(*, urgent: bool, beside: int) -> float:
     return now
 
 
-def test_urgent_work_does_not_wait_out_the_long_pauses_of_others() -> None:
+def test_urgent_task_is_not_delayed_by_the_pauses_of_other_tasks() -> None:
     assert seconds_of_ten_turns(urgent=True, beside=2) < 32 * URGENT_SECONDS
     assert seconds_of_ten_turns(urgent=False, beside=0) >= 10 * EASY_SECONDS

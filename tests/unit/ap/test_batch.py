@@ -1,4 +1,4 @@
-"""The tally of a batch: verdicts, answers and losses that count once."""
+"""Quorum tracking for a batch, in which each response and each lost link counts once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_deadline_leaves_time_for_the_answer() -> None:
 
 
 @given(st.integers(1, 4), st.booleans(), st.integers(0, 7), st.lists(st.tuples(st.integers(0, 2), st.booleans())))
-def test_verdicts_follow_from_who_answered_and_who_may_still(
+def test_quorum_state_follows_from_received_and_pending_responses(
     count: int, demanded: bool, responsive: int, happenings: list[tuple[int, bool]]
 ) -> None:
     tally = batch(count, demanded=demanded)
@@ -52,7 +52,7 @@ def test_verdicts_follow_from_who_answered_and_who_may_still(
     assert tally.verdict(responsive) is expected
 
 
-def test_releasing_a_batch_forgives_its_peers_one_answer_each() -> None:
+def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
     links = Links(NODES[0], 3)
     for node in NODES[1:]:
         links.set(node, True)

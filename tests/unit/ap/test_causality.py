@@ -1,4 +1,4 @@
-"""Contexts are exact sets of dots: held against plain Python sets, and strict about their bytes."""
+"""Causal contexts (exact sets of dots): comparison with Python sets, and strict decoding."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def encoded(vector: list[tuple[Actor, int]], singles: list[tuple[Actor, int]]) -
 
 @settings(deadline=None)
 @given(dot_sets, dot_sets)
-def test_join_is_the_union_of_the_sets(a: frozenset[Dot], b: frozenset[Dot]) -> None:
+def test_join_is_set_union(a: frozenset[Dot], b: frozenset[Dot]) -> None:
     assert context_of(*a).join(context_of(*b)) == context_of(*(a | b))
 
 
@@ -53,8 +53,8 @@ def test_encoded_containment_equals_decoded_containment(members: frozenset[Dot])
             assert found == ((actor, counter) in members)
 
 
-def test_encoded_containment_is_not_deceived_by_misaligned_bytes() -> None:
-    # Three zero bytes of the counter, then the next entry, read like an entry of actor (0, …).
+def test_encoded_containment_ignores_misaligned_matches() -> None:
+    # Three zero bytes of the counter and the start of the next entry look like an entry of actor (0, …).
     data = encoded([((0x0100_0000, 0), 1), ((0x0100_0000, 1), 1)], [])
     for shift in range(1, len(data) - 20):
         actor = data[5 + shift : 17 + shift]
@@ -154,19 +154,19 @@ def test_a_vector_of_2_to_the_64_events_costs_one_entry() -> None:
         pytest.param(encoded([], [(X, counter) for counter in range(2, 0x10003)]), id="too many entries"),
     ],
 )
-def test_bytes_that_are_not_canonical_are_refused(data: bytes) -> None:
+def test_bytes_that_are_not_canonical_are_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="context"):
         Context.from_bytes(data)
 
 
-def test_the_most_entries_that_are_allowed_decode() -> None:
+def test_context_with_the_maximum_number_of_entries_decodes() -> None:
     data = encoded([], [(X, counter) for counter in range(2, 0x10001)])
     assert Context.from_bytes(data).to_bytes() == data
 
 
 @settings(deadline=None)
 @given(dot_sets.filter(bool), st.data())
-def test_damaged_bytes_are_refused_or_canonical(members: frozenset[Dot], data: st.DataObject) -> None:
+def test_corrupt_bytes_are_rejected_or_canonical(members: frozenset[Dot], data: st.DataObject) -> None:
     good = context_of(*members).to_bytes()
     place = data.draw(st.integers(0, len(good) - 1))
     flip = data.draw(st.integers(1, 255))
@@ -180,7 +180,7 @@ def test_damaged_bytes_are_refused_or_canonical(members: frozenset[Dot], data: s
 
 @settings(deadline=None)
 @given(st.binary(max_size=120))
-def test_arbitrary_bytes_are_refused_or_canonical(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_canonical(data: bytes) -> None:
     try:
         decoded = Context.from_bytes(data)
     except ValueError:

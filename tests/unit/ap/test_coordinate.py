@@ -1,4 +1,4 @@
-"""The rules of a coordinator: which dot a put is given, which contexts and puts it refuses."""
+"""The dot that a coordinator assigns to a put, and the contexts and puts that it rejects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_an_absent_key_starts_a_new_epoch() -> None:
     assert dots_in(put(None, lease)[0]) == [((SX, 6), 1)]
 
 
-def test_an_epoch_is_continued_within_its_hold_only() -> None:
+def test_epoch_is_continued_only_within_its_lease() -> None:
     lease = EpochLease(SX, 5, 9)
     record, context = put(None, lease)
     record, context = put(record, lease, context)
@@ -47,12 +47,12 @@ def test_an_epoch_is_continued_within_its_hold_only() -> None:
     assert Context.from_bytes(context).clock() == {SX: 4}
 
 
-def test_a_hold_after_a_restart_does_not_continue_an_epoch_of_the_last_one() -> None:
+def test_lease_after_a_restart_does_not_continue_an_earlier_epoch() -> None:
     record, context = put(None, EpochLease(SX, 5, 9))
     assert dots_in(put(record, EpochLease(SX, 10, 19), context)[0]) == [((SX, 10), 1)]
 
 
-def test_a_used_up_block_of_epochs_is_an_error_that_issues_nothing() -> None:
+def test_exhausted_epoch_block_raises_and_issues_no_dot() -> None:
     lease = EpochLease(SX, 5, 5)
     record, context = put(None, lease)
     with pytest.raises(EpochsUsedUp, match="lease"):
@@ -61,7 +61,7 @@ def test_a_used_up_block_of_epochs_is_an_error_that_issues_nothing() -> None:
     put(record, lease, context)
 
 
-def test_the_newest_epoch_of_the_hold_is_continued_at_its_largest_counter() -> None:
+def test_newest_epoch_of_the_lease_continues_from_its_largest_counter() -> None:
     lease = EpochLease(SX, 8, 9)
     lease.floor = 5
     seen = join_all((), [((SX, 7), n) for n in (1, 2, 4)])
@@ -70,7 +70,7 @@ def test_the_newest_epoch_of_the_hold_is_continued_at_its_largest_counter() -> N
     assert ((SX, 7), 5) in dots_in(record)
 
 
-def test_dots_that_the_overwritten_sibling_claims_to_have_seen_are_not_given() -> None:
+def test_dots_in_the_overwritten_siblings_context_are_not_issued() -> None:
     mine = (SX, 5)
     request = context_of((mine, 1), (mine, 2), (mine, 3))
     for claimed, given in (((mine, 5), (mine, 6)), (((SX, 6), 3), ((SX, 6), 4))):
@@ -80,7 +80,7 @@ def test_dots_that_the_overwritten_sibling_claims_to_have_seen_are_not_given() -
         assert dots_in(put(current, lease, request)[0]) == [given]
 
 
-def test_a_dot_that_the_request_claims_to_have_seen_is_not_given() -> None:
+def test_dot_in_the_request_context_is_not_issued() -> None:
     lease = EpochLease(SX, 5, 9)
     record, _ = put(None, lease)
     record, _ = put(record, lease, context_of(((SX, 5), 1), ((SX, 5), 2)), b"w")
@@ -88,7 +88,7 @@ def test_a_dot_that_the_request_claims_to_have_seen_is_not_given() -> None:
     assert read(record, NOW_MS)[0] == [b"w"]
 
 
-def test_a_forged_dot_that_another_coordinator_took_is_not_given() -> None:
+def test_forged_dot_accepted_by_another_coordinator_is_not_issued() -> None:
     sx, sy = EpochLease(SX, 5, 9), EpochLease(SY, 1, 9)
     taken, _ = put(None, sy, context_of(((SX, 5), 1), ((SX, 6), 1), ((SX, 8), 1)), b"forged")
     record, _ = put(taken, sx, b"", b"honest")
@@ -96,7 +96,7 @@ def test_a_forged_dot_that_another_coordinator_took_is_not_given() -> None:
     assert read(record, NOW_MS)[0] == [b"honest", b"forged"]
 
 
-def test_a_counter_at_its_end_starts_a_new_epoch() -> None:
+def test_exhausted_counter_starts_a_new_epoch() -> None:
     lease = EpochLease(SX, 5, 9)
     record, context = put(None, lease)
     end = encode_record([Sibling(((SX, 5), 2**64 - 1), EMPTY, 5, None, b"v")])
@@ -106,7 +106,7 @@ def test_a_counter_at_its_end_starts_a_new_epoch() -> None:
     assert dots_in(put(record, lease, full)[0]) == [((SX, 8), 1)]
 
 
-def test_a_context_with_an_epoch_never_issued_is_refused_as_forged() -> None:
+def test_a_context_with_an_epoch_never_issued_is_rejected_as_forged() -> None:
     lease = EpochLease(SX, 5, 9)
     record, _ = put(None, lease)
     for current in (None, record):
@@ -117,19 +117,19 @@ def test_a_context_with_an_epoch_never_issued_is_refused_as_forged() -> None:
 
 
 @pytest.mark.parametrize("context", [b"x", VECTOR_OF_ONE, VECTOR_OF_ONE + bytes(20), b"\x01\x00\x00\x00\x00"])
-def test_a_malformed_context_is_refused(context: bytes) -> None:
+def test_a_malformed_context_is_rejected(context: bytes) -> None:
     record, _ = put(None, EpochLease(SX, 5, 9))
     for current in (None, record, b"\x01\x00\x00"):
         with pytest.raises(BadRequest, match="malformed context"):
             put(current, EpochLease(SX, 5, 9), context)
 
 
-def test_a_delete_with_a_time_to_live_is_refused() -> None:
+def test_delete_with_a_ttl_is_rejected() -> None:
     with pytest.raises(BadRequest, match="ttl_ms"):
         coordinate(None, None, None, 5, 5, EpochLease(SX, 5, 9), CAP)
 
 
-def test_siblings_that_no_reply_could_hold_are_refused() -> None:
+def test_siblings_too_large_for_a_reply_are_rejected() -> None:
     lease, value = EpochLease(SX, 1, 99), bytes(1 << 20)
     record, _ = put(None, lease, value=value)
     for _ in range(2):
@@ -140,7 +140,7 @@ def test_siblings_that_no_reply_could_hold_are_refused() -> None:
     assert len(spans(resolved)) == 1
 
 
-def test_the_cap_refuses_only_puts_that_add_a_sibling_over_it() -> None:
+def test_the_cap_rejects_only_puts_that_add_a_sibling_over_it() -> None:
     sx, sy = EpochLease(SX, 1, 99), EpochLease(SY, 1, 99)
     record, own = put(None, sx, cap=3)
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""How long the values of a record live, and since when none does."""
+"""The remaining TTL of a record's values, and the time since which a record has had no live value."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ LIVING = sibling(3, deleted_ms=9, value=b"v")
         ([], 0),
     ],
 )
-def test_a_record_is_dead_since_its_last_version_is(siblings: list[Sibling], since: float) -> None:
+def test_record_is_dead_from_the_time_its_last_version_died(siblings: list[Sibling], since: float) -> None:
     assert dead_since(encode_record(siblings)) == since
 
 
-def test_the_first_death_is_that_of_the_record_that_died_first() -> None:
+def test_earliest_dead_since_is_the_minimum_over_all_records() -> None:
     records = [encode_record([each]) for each in (LIVING, EXPIRED, DELETED)]
     assert first_death((b"", record) for record in records) == 1000
     assert first_death([]) == inf
@@ -57,7 +57,7 @@ def test_the_first_death_is_that_of_the_record_that_died_first() -> None:
         ([sibling(1, value=b"a"), sibling(2, expiry_ms=4009, value=b"a")], [None], [9]),
     ],
 )
-def test_each_value_that_is_read_has_its_remaining_life(
+def test_read_reports_the_remaining_ttl_of_each_value(
     siblings: list[Sibling], lives: list[int | None], newest_lives: list[int | None], newest: bool
 ) -> None:
     record = encode_record(siblings)

@@ -1,4 +1,4 @@
-"""Peer frames: heads and AP bodies round trip, and nothing else is taken."""
+"""Peer frame headers and AP frame bodies: round trips, and rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def records(count: int) -> list[bytes]:
 @given(
     st.integers(0, 255), st.integers(0, 255), st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1), st.integers(0, 9)
 )
-def test_heads_round_trip(kind: int, flags: int, space: int, batch: int, epoch: int) -> None:
+def test_headers_round_trip(kind: int, flags: int, space: int, batch: int, epoch: int) -> None:
     frame = pack_head(kind, space=space, batch=batch, epoch=Epoch(epoch), flags=flags)
     assert unpack_head(frame + b"body") == Head(kind, flags, space, batch, epoch)
     assert (len(frame), frame[0]) == (HEAD_BYTES, kind)
 
 
-def test_a_short_head_and_reserved_bytes_are_refused() -> None:
+def test_short_header_and_reserved_bytes_are_rejected() -> None:
     for frame in (b"", HEAD[:-1], HEAD[:2] + b"\1" + HEAD[3:]):
         with pytest.raises(PeerProtocolError):
             unpack_head(frame)
@@ -76,7 +76,7 @@ def test_writes_round_trip(names: list[bytes]) -> None:
 
 
 @given(st.lists(st.none() | st.integers(0, 3), max_size=5), st.lists(st.none() | st.integers(0, 3), max_size=5))
-def test_a_digest_tells_lists_of_records_apart(some: list[int | None], others: list[int | None]) -> None:
+def test_different_record_lists_have_different_digests(some: list[int | None], others: list[int | None]) -> None:
     had = [[None if which is None else records(4)[which] for which in chosen] for chosen in (some, others)]
     payloads = [write_payload([b"space.k"] * len(had[0]), records(len(had[0]))), b""]
     assert (judged_digest(payloads[0], had[0]) == judged_digest(payloads[0], had[1])) == (some == others)
@@ -114,7 +114,7 @@ def test_scans_round_trip(start: bytes, tail: bytes, prefix: bytes, limit: int) 
     assert read_scan(HEAD + scan_payload(start, end, prefix, limit)) == (start, end, prefix, limit)
 
 
-def test_questions_longer_than_keys_are_refused() -> None:
+def test_oversized_scan_prefix_and_empty_user_key_are_rejected() -> None:
     start, end = bytes(6), bytes(6) + b"\xff"
     assert read_scan(HEAD + scan_payload(start, end, bytes(MAX_PREFIX_BYTES), 1))
     with pytest.raises(PeerProtocolError, match="prefix"):
@@ -125,7 +125,7 @@ def test_questions_longer_than_keys_are_refused() -> None:
 
 @pytest.mark.parametrize("decode", DECODERS)
 @given(st.binary(max_size=80))
-def test_arbitrary_bodies_are_refused_or_taken_whole(decode: Callable[[bytes], object], body: bytes) -> None:
+def test_arbitrary_bodies_are_rejected_or_fully_decoded(decode: Callable[[bytes], object], body: bytes) -> None:
     try:
         decode(HEAD + body)
     except PeerProtocolError:
@@ -134,7 +134,7 @@ def test_arbitrary_bodies_are_refused_or_taken_whole(decode: Callable[[bytes], o
         decode(HEAD + body + b"\0")
 
 
-def test_columns_of_different_lengths_are_refused() -> None:
+def test_columns_of_different_lengths_are_rejected() -> None:
     with pytest.raises(PeerProtocolError, match="2 keys, 1 records"):
         read_write(HEAD + pack_column([b"a", b"b"]) + pack_column(records(1)))
 
@@ -156,7 +156,7 @@ SHAPES = [
 )
 @example(PLAIN, None, [(58, 3)])
 @example(PLAIN, SHAPES[0], [(58, 3)])
-def test_a_record_is_accepted_exactly_where_it_is_canonical(
+def test_record_is_accepted_if_and_only_if_it_is_canonical(
     record: bytes, present: bytes | None, damage: list[tuple[int, int]]
 ) -> None:
     damaged = bytearray(record)
@@ -179,7 +179,7 @@ def test_a_record_is_accepted_exactly_where_it_is_canonical(
 @example([READ_ANSWER_BYTES, 0, None, 1])
 @example([READ_ANSWER_BYTES + 1, 0])
 @example([None, READ_ANSWER_BYTES + 1])
-def test_an_answer_holds_the_first_records_up_to_its_bytes_and_at_least_one(sizes: list[int | None]) -> None:
+def test_response_holds_the_records_that_fit_and_at_least_one(sizes: list[int | None]) -> None:
     records = [None if size is None else bytes(size) for size in sizes]
     fit = that_fit(records)
     assert fit == records[: len(fit)]
@@ -188,7 +188,7 @@ def test_an_answer_holds_the_first_records_up_to_its_bytes_and_at_least_one(size
     assert len(fit) == len(records) or sum(lengths[: len(fit) + 1]) > READ_ANSWER_BYTES
 
 
-def test_a_scan_of_too_many_partitions_is_refused() -> None:
+def test_a_scan_of_too_many_partitions_is_rejected() -> None:
     for last, refused in ((5 + MAX_SCAN_PARTITIONS - 1, False), (5 + MAX_SCAN_PARTITIONS, True)):
         start, end = bytes(4) + (5).to_bytes(2, "big"), bytes(4) + last.to_bytes(2, "big") + b"\xff"
         frame = HEAD + scan_payload(start, end, b"", 1)

@@ -1,4 +1,4 @@
-"""Records from peers: the quick ways through must give what the slow one gives."""
+"""The fast paths for records from peers must give the same result as the general path."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def twin(lease: EpochLease) -> EpochLease:
 
 
 class History:
-    """One key on three replicas: puts through any of them, with contexts read anywhere, copies lost and late."""
+    """One key on three replicas. Puts use any coordinator and any context, and records are lost or delayed."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -40,7 +40,7 @@ class History:
         self.usual = 0
 
     def step(self) -> None:
-        """Make one put at one coordinator and take it, or an old one, at another replica."""
+        """Coordinate one put, then deliver its record or an older one to another replica."""
         random = self.random
         at = random.randrange(3)
         here = self.copies[at]
@@ -55,7 +55,7 @@ class History:
             self.usual += 1
         assert (record, token) == siblings._coordinate_any(*arguments, before, CAP)
         if here is not None:
-            # A replica that has the same record takes this one for the merged one, unseen.
+            # A replica that holds the same old record uses the new one as the merge result without checking it.
             assert siblings._merge_any(record, here) == record
         assert before.next_epoch == self.leases[at].next_epoch
         self.copies[at] = record
@@ -68,7 +68,7 @@ class History:
             self.leases[at].end()
 
     def take(self, at: int, record: bytes) -> None:
-        """Accept a copy, by both ways."""
+        """Apply a record through both the fast path and the general path."""
         present = self.copies[at]
         accepted = accept(record, present)
         if present is not None:
@@ -78,7 +78,7 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_quick_ways_give_what_the_general_way_gives(seed: int) -> None:
+def test_fast_paths_match_the_general_path(seed: int) -> None:
     history = History(seed)
     for _ in range(60):
         history.step()
@@ -86,7 +86,7 @@ def test_the_quick_ways_give_what_the_general_way_gives(seed: int) -> None:
     assert history.usual
 
 
-def test_coordinators_in_turn_take_the_quick_ways() -> None:
+def test_alternating_coordinators_use_the_fast_paths() -> None:
     leases = [lease_of(server) for server in range(3)]
     record, context = coordinate(None, None, b"0", None, 0, leases[0], CAP)
     for number in range(1, 12):
@@ -97,7 +97,7 @@ def test_coordinators_in_turn_take_the_quick_ways() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_damaged_record_is_refused_or_merged_by_the_rules(seed: int) -> None:
+def test_a_corrupt_record_is_rejected_or_merged_by_the_rules(seed: int) -> None:
     history = History(seed)
     for _ in range(12):
         history.step()
@@ -116,7 +116,7 @@ def test_a_damaged_record_is_refused_or_merged_by_the_rules(seed: int) -> None:
                 assert present is None or accept(damaged, present) == siblings._merge_any(damaged, present)
 
 
-def test_an_overwrite_takes_the_usual_way_whatever_it_overwrites() -> None:
+def test_overwrite_uses_the_fast_path_for_any_kind_of_old_record() -> None:
     lease, first_holds = lease_of(1), [lease_of(0), lease_of(2)]
     for actors in range(3):
         for first_expiry in (None, 9):

@@ -1,4 +1,4 @@
-"""The hash tree of a partition is what a whole scan would give, whatever was written while and after it was read."""
+"""A partition's Merkle tree matches a full scan, regardless of writes during and after its construction."""
 
 from __future__ import annotations
 
@@ -59,9 +59,7 @@ def finished(found: Trees, head: bytes) -> Tree:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_tree_follows_writes_and_removals_at_any_moment_of_its_reading(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tree_tracks_writes_and_removals_during_its_construction(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trees, "_SLICE_KEYS", 5)
     monkeypatch.setattr(trees, "_SCAN_WORK", 0)
     rng, replica = Random(seed), new_replica()
@@ -79,7 +77,7 @@ def test_a_tree_follows_writes_and_removals_at_any_moment_of_its_reading(
 
     for _ in range(60):
         change()
-    # Several comparisons read the same partition side by side.
+    # Several comparisons read the same partition concurrently.
     under_way = [found.tree(head) for head in HEADS * 2]
     while under_way:
         work = rng.choice(under_way)
@@ -95,7 +93,7 @@ def test_a_tree_follows_writes_and_removals_at_any_moment_of_its_reading(
     assert not replica.changes.noted
 
 
-def test_a_comparison_ends_although_its_partition_is_written_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trees, "_SLICE_KEYS", 5)
     replica = new_replica()
     write(replica, [HEADS[0] + b"%03d" % number for number in range(100)], [version(b"")] * 100)
@@ -106,7 +104,7 @@ def test_a_comparison_ends_although_its_partition_is_written_all_the_time(monkey
     assert turns < 60
 
 
-def test_notes_of_what_was_written_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_tracking_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree_changes, "_MOST_NOTED_BYTES", 100_000)
     replica = new_replica()
     found = Trees(replica)
@@ -126,7 +124,7 @@ def test_notes_of_what_was_written_take_bounded_memory(monkeypatch: pytest.Monke
 
 
 class Rotting:
-    """An engine of which one record can be damaged."""
+    """An engine in which one record can be corrupted."""
 
     def __init__(self, engine: Any) -> None:
         self.engine = engine
@@ -145,7 +143,7 @@ class Rotting:
         return found
 
 
-def test_a_partition_is_read_anew_after_a_damaged_record_in_it_was_replaced() -> None:
+def test_partition_is_rescanned_after_a_corrupt_record_is_replaced() -> None:
     engine = Rotting(new_engine())
     replica = Replica(cast("Engine", engine), Metrics(), EpochLease(NodeIndex(0), 1, 2))
     found = Trees(replica)

@@ -1,4 +1,4 @@
-"""The usual overwrite against the general algebra, on records and contexts that are almost usual."""
+"""The overwrite fast path compared with the general path, on inputs that almost qualify for the fast path."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def counter_behind(random: Random, seen: Context, actor: Actor) -> int:
 
 
 def some_record(random: Random) -> bytes:
-    """Return a canonical record, mostly of one sibling whose dot follows its context."""
+    """Return a canonical record, usually with one sibling whose dot directly follows its context."""
     actors = random.sample(ACTORS, random.choice([0, 1, 1, 1, 2, 3]))
     seen = vector(random, actors)
     if random.random() < 0.1:
@@ -66,7 +66,7 @@ def some_record(random: Random) -> bytes:
 
 
 def some_context(random: Random, record: bytes) -> bytes:
-    """Return the context of a request: all that the record is, or almost, or something like it."""
+    """Return a request context that covers the whole record, almost covers it, or only resembles such a context."""
     seen = siblings._joined(record).to_bytes()
     match random.randrange(8):
         case 0:
@@ -76,10 +76,10 @@ def some_context(random: Random, record: bytes) -> bytes:
         case 2:
             return damaged(random, seen)
         case 3:
-            # The stored dot's bytes where no entry begins.
+            # The bytes of the stored dot appear at an offset where no entry begins.
             return seen[:5] + bytes(random.randrange(1, 20)) + seen[5:]
         case 4:
-            # A vector of the dot alone, which the stored context need not lie in.
+            # The vector covers only the dot, and does not necessarily contain the stored context.
             return VECTOR_OF_ONE + record[DOT_BEGIN:DOT_END]
         case 5:
             other = entry_of((random.choice(ACTORS), 2))
@@ -102,7 +102,7 @@ def damaged(random: Random, data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_usual_overwrite_is_what_the_general_algebra_makes(seed: int) -> None:
+def test_fast_overwrite_matches_the_general_path(seed: int) -> None:
     random, usual = Random(seed), 0
     for _ in range(1500):
         current = some_record(random)
@@ -122,7 +122,7 @@ def test_a_usual_overwrite_is_what_the_general_algebra_makes(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_takes_a_records_place_is_canonical_and_supersedes_it(seed: int) -> None:
+def test_replacement_record_is_canonical_and_supersedes_the_old_one(seed: int) -> None:
     random, taken = Random(seed), 0
     for _ in range(1500):
         present = some_record(random)
@@ -154,7 +154,7 @@ def own_overwrite(random: Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_column_of_usual_records_is_sound_in_every_byte(seed: int) -> None:
+def test_column_of_simple_records_is_validated_in_every_byte(seed: int) -> None:
     random = Random(seed)
     refused = 0
     for _ in range(2000):

@@ -1,4 +1,4 @@
-"""For which partitions and epochs a node counts as a replica."""
+"""The partitions and topology epochs for which a node counts as a replica."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def member(name: str) -> Member:
 
 
 def grown() -> Topology:
-    """Return a topology in which n4 is to take over partitions of three others."""
+    """Return a topology in which n4 is the target for partitions of the three other nodes."""
     topology = Topology.first(members=[member(f"n{i + 1}") for i in range(3)], partitions=16, replicas=3)
     topology.renew(joined(topology.state, member("n4"), "v4"))
     return topology
 
 
-def test_a_taker_counts_for_nothing_until_it_has_what_the_last_owner_had() -> None:
+def test_target_does_not_count_until_it_has_the_previous_owners_data() -> None:
     topology = grown()
     taker, partition = Ownership(N4, topology), wanted(topology.state, N4)[0]
     topology.renew(taken(topology.state, N4, [partition]))
@@ -36,7 +36,7 @@ def test_a_taker_counts_for_nothing_until_it_has_what_the_last_owner_had() -> No
     assert not taker.refuses_one_of([partition], topology.epoch)
 
 
-def test_neither_giver_nor_taker_counts_for_requests_from_before_the_move_and_those_who_stay_do() -> None:
+def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
     topology = grown()
     nodes = [Ownership(NodeIndex(i), topology) for i in range(4)]
     before, partition = topology.epoch, wanted(topology.state, N4)[0]
@@ -51,7 +51,7 @@ def test_neither_giver_nor_taker_counts_for_requests_from_before_the_move_and_th
     assert not nodes[0].refuses_one_of([other], before)
 
 
-def test_nobody_counts_under_a_topology_that_it_does_not_know_or_from_before_a_member_was_given_up() -> None:
+def test_no_replica_counts_for_unknown_epochs_or_those_before_a_force_remove() -> None:
     topology = grown()
     node, before = Ownership(NodeIndex(0), topology), topology.epoch
     assert node.refuses_one_of([0], before + 1)
@@ -62,6 +62,6 @@ def test_nobody_counts_under_a_topology_that_it_does_not_know_or_from_before_a_m
     assert not node.refuses_one_of([0], topology.epoch)
 
 
-def test_after_a_restart_no_request_from_before_counts() -> None:
+def test_replica_rejects_requests_from_older_epochs_after_a_restart() -> None:
     topology = grown()
     assert Ownership(NodeIndex(0), topology).refuses_one_of([0], topology.epoch - 1)

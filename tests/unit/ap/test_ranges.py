@@ -1,4 +1,4 @@
-"""A replica's answer to a SCAN: how much of its range it holds, and what of a peer's is believed."""
+"""The size limits of a replica's SCAN response, and the validation of a peer's response."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVERYTHING = 1 << 32
 
 
 def replica_with(*records: bytes, partitions: int = 1) -> Replica:
-    """Return a replica that holds each record under a key of its own, in one partition after the other."""
+    """Return a replica that holds each record under its own key, filling the partitions in order."""
     engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=float)
     keys = [SPACE.engine_head(n * partitions // len(records)) + b"%06d" % n for n in range(len(records))]
     engine.apply(keys, list(records))
@@ -39,29 +39,29 @@ def conflict(count: int, entries: int = 0) -> bytes:
     return encode_record([Sibling(((2, 5), n + 1), context, 5, None, None) for n in range(count)])
 
 
-def test_a_whole_range_is_exhausted_across_partitions() -> None:
+def test_scan_exhausts_a_range_across_partitions() -> None:
     found = all_of(replica_with(*[version(b"v")] * 30, partitions=4))
     assert (len(found.keys), len(found.records), found.exhausted) == (30, 30, True)
     assert found.keys == sorted(found.keys)
 
 
-def test_an_answer_stops_at_the_asked_number_of_records() -> None:
+def test_response_stops_at_the_requested_record_count() -> None:
     found = all_of(replica_with(*[version(b"v")] * 30), limit=7)
     assert (len(found.keys), found.exhausted) == (7, False)
 
 
-def test_an_answer_never_holds_more_records_than_a_tick_can_take_whatever_was_asked() -> None:
+def test_response_never_exceeds_the_per_tick_record_limit() -> None:
     found = all_of(replica_with(*[version(None)] * 5000))
     assert (len(found.keys), found.exhausted, found.work) == (ANSWER_WORK, False, ANSWER_WORK)
 
 
-def test_an_answer_stops_at_its_bytes() -> None:
+def test_response_stops_at_its_byte_limit() -> None:
     found = all_of(replica_with(*[version(bytes(100_000))] * 30))
     assert (len(found.keys), found.exhausted) == (11, False)
 
 
 @pytest.mark.parametrize("record", [conflict(100), conflict(1, 3000), conflict(30, 50)])
-def test_records_that_take_long_to_read_come_few_at_a_time_and_at_least_one(record: bytes) -> None:
+def test_expensive_records_are_returned_in_small_nonempty_batches(record: bytes) -> None:
     found = all_of(replica_with(*[record] * 50))
     assert not found.exhausted
     assert len(found.keys) == -(-ANSWER_WORK // work_of(record))
@@ -75,7 +75,7 @@ def test_large_values_take_no_longer_than_small_ones() -> None:
     assert work_of(b"\x01\x00\x00") == 1
 
 
-def test_a_peers_answer_must_be_one_to_what_was_asked() -> None:
+def test_peer_response_must_match_the_request() -> None:
     start, end = SPACE.engine_head(1), SPACE.engine_head(3)
     a, b, c = (SPACE.engine_head(1) + name for name in (b"ka", b"kb", b"kc"))
     good = version(b"v")

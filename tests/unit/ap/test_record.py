@@ -1,4 +1,4 @@
-"""The record codec: one encoding for one list of siblings, and no other bytes are taken."""
+"""The record codec: each list of siblings has exactly one encoding, and all other bytes are rejected."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ dots: st.SearchStrategy[Dot] = st.tuples(
 
 @st.composite
 def sibling_lists(draw: st.DrawFn) -> list[Sibling]:
-    """Siblings with distinct dots, none of them obsolete, in any order."""
+    """Generate siblings in any order that have distinct dots and are not obsolete."""
     own = draw(st.lists(dots, unique=True, max_size=5))
     seen = draw(st.lists(dots.filter(lambda dot: dot not in own), max_size=6))
     siblings: list[Sibling] = []
@@ -49,7 +49,7 @@ def test_records_round_trip(siblings: list[Sibling]) -> None:
 
 @settings(deadline=None)
 @given(sibling_lists())
-def test_the_order_given_does_not_matter(siblings: list[Sibling]) -> None:
+def test_encoding_is_independent_of_sibling_order(siblings: list[Sibling]) -> None:
     for permuted in itertools.islice(itertools.permutations(siblings), 24):
         assert encode_record(permuted) == encode_record(siblings)
 
@@ -62,7 +62,7 @@ def test_equal_records_are_equal_bytes(a: list[Sibling], b: list[Sibling]) -> No
 
 @settings(deadline=None)
 @given(sibling_lists(), st.data())
-def test_damaged_records_are_refused_or_canonical(siblings: list[Sibling], data: st.DataObject) -> None:
+def test_corrupt_records_are_rejected_or_canonical(siblings: list[Sibling], data: st.DataObject) -> None:
     good = encode_record(siblings)
     place = data.draw(st.integers(0, len(good) - 1))
     flip = data.draw(st.integers(1, 255))
@@ -76,7 +76,7 @@ def test_damaged_records_are_refused_or_canonical(siblings: list[Sibling], data:
 
 @settings(deadline=None)
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_refused_or_canonical(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_canonical(data: bytes) -> None:
     for candidate in (data, b"\x01\x01\x00" + data):
         try:
             decoded = decode_record(candidate)
@@ -135,7 +135,7 @@ def test_spans_point_into_the_record() -> None:
         ([value_at((X, counter)) for counter in range(1, 0x10001)], "siblings"),
     ],
 )
-def test_siblings_that_are_no_record_are_not_encoded(siblings: list[Sibling], reason: str) -> None:
+def test_invalid_sibling_lists_are_not_encoded(siblings: list[Sibling], reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         encode_record(siblings)
 

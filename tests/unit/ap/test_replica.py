@@ -1,4 +1,4 @@
-"""What a node's own copy does with the records that others send."""
+"""How the local replica applies records from its peers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.ap.test_merkle_trees import HEADS, new_replica, write
 
 
 @pytest.mark.parametrize("at", [0, 50, 99])
-def test_one_key_that_is_here_among_many_new_ones_is_merged(at: int) -> None:
+def test_existing_key_among_many_new_keys_is_merged(at: int) -> None:
     replica = new_replica()
     keys = [HEADS[0] + b"%03d" % number for number in range(100)]
     write(replica, [keys[at]], [version(b"own", server=1)])

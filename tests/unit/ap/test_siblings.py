@@ -66,7 +66,7 @@ def copy_of(lease: EpochLease) -> EpochLease:
     return copy
 
 
-# ── a naive model: the rules of the design page in plain sets ──
+# ── a naive model: the design's rules, implemented with Python sets ──
 
 
 def naive_merge(a: NaiveRecord, b: NaiveRecord) -> NaiveRecord:
@@ -79,13 +79,13 @@ def naive_join(record: NaiveRecord) -> frozenset[Dot]:
 
 
 def naive_view(record: bytes | None) -> NaiveRecord:
-    """Decode ``record`` into the model's terms, through the strict decoder."""
+    """Convert ``record`` to the model's representation, using the strict decoder."""
     found = decode_record(record) if record is not None else []
     return {sibling.dot: (dots_of(sibling.context), sibling.value) for sibling in found}
 
 
 def naive_dot(record: NaiveRecord, seen: frozenset[Dot], lease: EpochLease) -> Dot:
-    """Pick the dot that the rules give; ``lease`` is as before the put."""
+    """Choose the dot that the rules prescribe. ``lease`` is in its state from before the put."""
     known = naive_join(record)
     mine = [(epoch, n) for (server, epoch), n in known if server == lease.server and epoch >= lease.floor]
     if mine:
@@ -97,7 +97,7 @@ def naive_dot(record: NaiveRecord, seen: frozenset[Dot], lease: EpochLease) -> D
 
 @dataclass
 class World:
-    """Three replicas of one key, run side by side with the naive model, and all records and contexts they gave."""
+    """Three replicas of one key that run alongside the naive model, with all records and contexts they produced."""
 
     records: list[bytes | None] = field(default_factory=lambda: [None, None, None])
     naive: list[NaiveRecord] = field(default_factory=lambda: [{}, {}, {}])
@@ -223,7 +223,7 @@ def test_siblings_that_claim_each_other_supersede_neither(
     assert merge(a, b) == merge(b, a) == encode_record([])
 
 
-def test_a_value_that_looks_like_a_context_supersedes_nothing() -> None:
+def test_value_that_looks_like_a_context_supersedes_nothing() -> None:
     old = one((A, 1))
     new = one((B, 1), value=VECTOR_OF_ONE + old[3:23])
     assert not supersedes(new, old)
@@ -235,7 +235,7 @@ few_dots: st.SearchStrategy[Dot] = st.tuples(st.sampled_from([(SX, 1), (SX, 2), 
 
 @st.composite
 def forged_records(draw: st.DrawFn) -> bytes:
-    """A well-formed record of one sibling whose context may claim anything, later dots of its own actor too."""
+    """Generate a well-formed record with one sibling whose context may claim any dot, even its actor's later ones."""
     dot = draw(few_dots)
     seen = join_all((), draw(st.lists(few_dots.filter(lambda other: other != dot), max_size=6)))
     value = draw(st.none() | st.sampled_from([b"", b"v", VECTOR_OF_ONE + ENTRY.pack(SX, 1, 1)]))
@@ -272,7 +272,7 @@ def test_coordinate_equals_its_general_path_on_any_record(
     assert b"w" in read(record, 5)[0], "the new version was obsolete from the start"
 
 
-def test_merge_refuses_bytes_that_are_no_record() -> None:
+def test_merge_rejects_malformed_records() -> None:
     record, _ = put(None, EpochLease(SX, 1, 9))
     with pytest.raises(ValueError, match="cut short"):
         merge(record, b"\x01\x02\x00" + record[3:])
@@ -311,7 +311,7 @@ def test_overwriting_ones_own_blind_put_keeps_the_blind_put_of_another() -> None
     assert read(after, NOW_MS)[0] == [b"first", b"second, again"]
 
 
-def test_a_delete_removes_what_it_saw_and_is_seen_in_the_context() -> None:
+def test_delete_removes_the_versions_it_saw_and_appears_in_the_context() -> None:
     lease = EpochLease(SX, 1, 9)
     record, context = put(None, lease)
     deleted, reply = put(record, lease, context, None)
@@ -320,7 +320,7 @@ def test_a_delete_removes_what_it_saw_and_is_seen_in_the_context() -> None:
     assert supersedes(deleted, record)
 
 
-def test_a_blind_delete_is_concurrent_with_what_exists() -> None:
+def test_blind_delete_is_concurrent_with_existing_versions() -> None:
     lease = EpochLease(SX, 1, 9)
     record, _ = put(None, lease)
     deleted, _ = put(record, lease, b"", None)
@@ -339,7 +339,7 @@ def test_an_expired_value_reads_as_deleted_but_stays_in_the_context() -> None:
     assert read(both, 499)[1] == read(both, 500)[1]
 
 
-def test_a_column_reads_as_its_records_do_and_absent_ones_as_nothing() -> None:
+def test_column_read_matches_record_reads_and_absent_records_are_empty() -> None:
     lease = EpochLease(SX, 1, 9)
     one, context = put(None, lease)
     two, _ = put(one, lease, value=b"w")
@@ -349,7 +349,7 @@ def test_a_column_reads_as_its_records_do_and_absent_ones_as_nothing() -> None:
     assert list(zip(values, contexts, strict=True)) == expected
 
 
-def test_a_write_without_a_context_replaces_all_that_its_coordinator_holds() -> None:
+def test_write_without_context_replaces_all_of_the_coordinators_versions() -> None:
     lease = EpochLease(SX, 1, 9)
     one, _ = put(None, lease, value=b"1")
     two, seen = put(one, lease, value=b"2")
@@ -360,7 +360,7 @@ def test_a_write_without_a_context_replaces_all_that_its_coordinator_holds() -> 
     assert read(put(three, lease, None, None)[0], NOW_MS)[0] == []
 
 
-def test_what_was_deleted_or_has_expired_does_not_count() -> None:
+def test_deleted_and_expired_versions_do_not_count() -> None:
     lease, now = EpochLease(SX, 1, 999), NOW_MS << LOGICAL_BITS
     record: bytes | None = None
     for number in range(3 * CAP):
@@ -372,7 +372,7 @@ def test_what_was_deleted_or_has_expired_does_not_count() -> None:
     assert read(live, NOW_MS)[0] == [b"new"]
 
 
-def test_a_version_that_replaces_a_tombstone_replaces_what_that_had_deleted() -> None:
+def test_replacing_a_tombstone_also_replaces_the_versions_it_deleted() -> None:
     sx, sy = EpochLease(SX, 1, 9), EpochLease(SY, 1, 9)
     old, context = put(None, sx, value=b"old")
     deleted, _ = put(old, sx, context, None)
@@ -380,7 +380,7 @@ def test_a_version_that_replaces_a_tombstone_replaces_what_that_had_deleted() ->
     assert read(merge(new, old), NOW_MS)[0] == [b"new"]
 
 
-def test_equal_values_are_one() -> None:
+def test_equal_values_are_deduplicated() -> None:
     lease = EpochLease(SX, 1, 9)
     once, _ = put(None, lease, value=b"same")
     twice, _ = put(once, lease, value=b"same")
@@ -388,7 +388,7 @@ def test_equal_values_are_one() -> None:
     assert read(twice, NOW_MS)[0] == [b"same"]
 
 
-def test_of_all_versions_the_newest_counts_dead_or_not() -> None:
+def test_last_write_wins_even_if_it_is_a_tombstone() -> None:
     sx, sy = EpochLease(SX, 1, 9), EpochLease(SY, 1, 9)
     late, _ = coordinate(None, b"", b"late", None, 9, sx, CAP)
     early, _ = coordinate(None, b"", b"early", None, 8, sy, CAP)

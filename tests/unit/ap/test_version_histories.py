@@ -1,11 +1,11 @@
-"""Random histories of one key, judged by an oracle that knows nothing of dots.
+"""Random histories of one key, checked by an oracle that does not use dots.
 
-Three clients use three replicas. They put and delete blind, with the context of an earlier get, or with the context of
-an earlier put of their own. Messages between replicas are delayed and reordered, and all arrive in the end; replicas
-restart, cleanly and uncleanly, and an unclean restart may lose the append of the put that was under way.
+Three clients use three replicas. They put and delete blindly, with the context of an earlier get, or with the context
+of one of their own earlier puts. Messages between replicas are delayed and reordered, but all are eventually delivered.
+Replicas restart cleanly and uncleanly, and an unclean restart may lose the log append of the put in flight.
 
-The oracle keeps, for each write, the set of writes that its request had seen (bit masks): what the client was shown.
-A write may be gone only if some write had seen it. The judge can fail: the last tests show it failing.
+For each write, the oracle keeps a bit mask of the writes that the client had been shown. A write may disappear only if
+another write had seen it. The last tests show that the checker detects injected bugs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CAP = 100
 
 Restart: TypeAlias = Callable[[EpochLease], None]
 Reply: TypeAlias = Callable[[bytes, bytes], bytes]
-"""From the reply's context and the record, the context that the client is given."""
+"""Computes the context that the client receives from the reply's context and the record."""
 
 
 class Token(NamedTuple):
@@ -48,7 +48,7 @@ def as_it_is(reply: bytes, _record: bytes) -> bytes:
 
 
 def plain_vector(reply: bytes, _record: bytes) -> bytes:
-    """Claim every dot below each actor's latest, as a version vector without single dots does."""
+    """Claim every dot below each actor's latest one, like a plain version vector."""
     latest: list[tuple[Actor, int]] = list(Context.from_bytes(reply).latest())
     return join_all((), [(actor, counter) for actor, last in latest for counter in range(1, last + 1)]).to_bytes()
 
@@ -62,7 +62,7 @@ def go_on_as_before(_lease: EpochLease) -> None:
 
 
 class History:
-    """One random history; ``faults`` names what the judge found wrong."""
+    """One random history. ``faults`` lists the violations that the checker found."""
 
     def __init__(self, seed: int, reply: Reply = as_it_is, restart: Restart = EpochLease.end) -> None:
         self.random = Random(seed)
@@ -74,13 +74,14 @@ class History:
         self.in_flight: list[tuple[int, bytes, int]] = []
         self.dots: dict[Dot, int] = {}
         self.faults: list[str] = []
-        # The oracle: what each write's request had seen, which writes deleted, which writes each replica heard of.
+        # The oracle records the writes that each write had seen, the deletes, and the writes that each replica
+        # received.
         self.seen: list[int] = []
         self.deletes = 0
         self.heard = [0 for _ in REPLICAS]
 
     def run(self) -> list[str]:
-        """Play the history, deliver all messages, judge; return the faults found."""
+        """Run the history, deliver all messages, check the replicas and return the violations."""
         random = self.random
         for _ in range(random.randrange(4, 14)):
             kind = random.random()
@@ -112,7 +113,7 @@ class History:
         self.note_dot(before, record, write)
 
         bit = 1 << write
-        # Deletes that its coordinator holds are replaced as well, with what they had deleted.
+        # The write also replaces its coordinator's tombstones and the writes that they had deleted.
         seen = token.seen
         for deleted in members(self.live(replica) & self.deletes):
             seen |= 1 << deleted | self.seen[deleted]
@@ -121,7 +122,8 @@ class History:
         heard = self.heard[replica] | bit
         others = [other for other in REPLICAS if other != replica]
         if self.random.random() < 0.08:
-            # The peers got the record, the append here was lost, the client hears nothing; repair brings it back.
+            # The peers received the record, but the local append was lost and the client gets no reply. Repair restores
+            # it.
             self.restart(lease)
             others.append(replica)
         else:
@@ -157,14 +159,14 @@ class History:
             self.faults.append("dot issued twice")
 
     def live(self, replica: int) -> int:
-        """Return the writes and deletes that the replica heard of and that no other of them had seen."""
+        """Return the writes and deletes that the replica received and that none of the others had seen."""
         overwritten = 0
         for write in members(self.heard[replica]):
             overwritten |= self.seen[write]
         return self.heard[replica] & ~overwritten
 
     def judge(self, replica: int) -> None:
-        """Hold the replica's values against the writes that it heard of and that no other of them had seen."""
+        """Compare the replica's values with the writes that it received and that none of the others had seen."""
         record, heard = self.records[replica], self.heard[replica]
         if record is None:
             if heard:
@@ -188,7 +190,7 @@ def members(mask: int) -> list[int]:
 
 
 def faults_in(seeds: range, reply: Reply = as_it_is, restart: Restart = EpochLease.end) -> Counter[str]:
-    """Return for each fault the number of histories that show it."""
+    """Return the number of histories that show each kind of violation."""
     found: Counter[str] = Counter()
     for seed in seeds:
         found.update(set(History(seed, reply, restart).run()))
@@ -196,14 +198,14 @@ def faults_in(seeds: range, reply: Reply = as_it_is, restart: Restart = EpochLea
 
 
 def test_no_history_loses_an_unseen_write_or_repeats_a_dot() -> None:
-    # Half of them in a second process: most machines have a second core.
+    # A second process runs half of the histories, because most machines have a second core.
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         second_half = pool.submit(faults_in, range(HISTORIES // 2, HISTORIES))
         found = faults_in(range(HISTORIES // 2)) + second_half.result()
     assert found == Counter()
 
 
-def test_the_histories_have_what_they_are_meant_to_try() -> None:
+def test_histories_cover_the_intended_cases() -> None:
     """Siblings, deletes, several epochs of a server, and contexts with single dots all occur often."""
     features: Counter[str] = Counter()
     for seed in range(300):
@@ -222,11 +224,11 @@ def test_the_histories_have_what_they_are_meant_to_try() -> None:
 
 
 @pytest.mark.parametrize("reply", [plain_vector, clock_of_the_record])
-def test_the_judge_sees_writes_lost_when_a_put_answers_with_more_than_its_client_saw(reply: Reply) -> None:
+def test_checker_detects_lost_writes_when_a_reply_context_covers_too_much(reply: Reply) -> None:
     assert faults_in(range(300), reply=reply)["write lost"] >= 10
 
 
-def test_the_judge_sees_a_dot_issued_twice_when_an_unclean_restart_goes_on_as_before() -> None:
+def test_checker_detects_a_reused_dot_when_a_crash_keeps_the_old_epoch() -> None:
     found = faults_in(range(1_000), restart=go_on_as_before)
     assert found["dot issued twice"] >= 3
     assert found["write lost"] >= 1

@@ -1,4 +1,4 @@
-"""A leader that has nothing new to say speaks up less often."""
+"""An idle Raft leader sends heartbeats less often."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.unit.consensus.test_raft_rules import Replica
 
 
 def beat_times(leader: Replica, seconds: float) -> list[float]:
-    """Have the others answer for so long; return when they were sent heartbeats, in seconds from now."""
+    """Let the followers respond for the given time, and return the times of the heartbeats in seconds from now."""
     begun, times = leader.now, list[float]()
     while leader.now < begun + seconds:
         beats = [(peer, each) for peer, each in leader.wait(0.1) if isinstance(each, Heartbeat)]
@@ -19,7 +19,7 @@ def beat_times(leader: Replica, seconds: float) -> list[float]:
     return times
 
 
-def test_a_leader_without_news_is_heard_three_times_in_an_election_timeout_and_tells_news_at_once() -> None:
+def test_idle_leader_sends_three_heartbeats_per_timeout_and_updates_at_once() -> None:
     leader = Replica()
     term = leader.lead()
     for peer in (1, 2):

@@ -1,4 +1,4 @@
-"""What a leader sends again: a follower that takes no entries costs it next to nothing, and a healthy one no time."""
+"""Raft retransmission: a stalled follower costs the leader little, and a healthy follower is not delayed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ VALUES = [bytes(10_000)] * 50
 
 
 def entries(sent: Sent) -> int:
-    """Count the entries that go to node 1."""
+    """Count the entries that are sent to node 1."""
     return sum(len(each.entries) for peer, each in sent if peer == 1 and isinstance(each, Append))
 
 
@@ -23,7 +23,7 @@ def led() -> tuple[Replica, int]:
 
 
 def beat(replica: Replica, term: int, has: int) -> int:
-    """Let a tenth of a second pass for a follower that has entries up to ``has`` and no room; count what it is sent."""
+    """Advance 0.1 s with a follower that has entries up to ``has`` and a full disk, and count the entries sent."""
     found = 0
     waiting = replica.wait(0.1)
     while waiting:
@@ -37,18 +37,18 @@ def beat(replica: Replica, term: int, has: int) -> int:
             waiting += replica.hear(1, AppendAnswer(term, message.previous_index, False, has, term))
         elif isinstance(message, Append) and not message.entries:
             waiting += replica.hear(1, AppendAnswer(term, message.previous_index, True))
-        # Else its disk is full, and it says nothing.
+        # Otherwise the follower's disk is full, and it does not respond.
     replica.hear(2, HeartbeatAnswer(term, 0))
     return found
 
 
-def test_a_follower_that_takes_no_entries_is_sent_single_ones_with_pauses_that_grow() -> None:
+def test_stalled_follower_gets_single_entries_with_growing_backoff() -> None:
     replica, term = led()
     replica.propose(*VALUES)
     assert sum(beat(replica, term, 1) for _ in range(300)) < 15
 
 
-def test_a_follower_gets_all_at_once_as_soon_as_it_has_taken_something() -> None:
+def test_follower_gets_all_entries_as_soon_as_it_makes_progress() -> None:
     replica, term = led()
     replica.propose(*VALUES)
     for _ in range(300):
@@ -56,7 +56,7 @@ def test_a_follower_gets_all_at_once_as_soon_as_it_has_taken_something() -> None
     assert entries(replica.hear(1, AppendAnswer(term, 2, True))) == len(VALUES) - 1
 
 
-def test_the_first_append_after_a_reconnect_waits_for_nothing() -> None:
+def test_first_append_after_a_reconnect_is_sent_immediately() -> None:
     replica, term = led()
     replica.propose(*VALUES)
     for _ in range(300):
@@ -65,13 +65,13 @@ def test_the_first_append_after_a_reconnect_waits_for_nothing() -> None:
     assert entries(replica._sent()) == len(VALUES)
 
 
-def test_entries_that_were_lost_come_again_within_a_few_heartbeats() -> None:
+def test_lost_entries_are_resent_within_a_few_heartbeats() -> None:
     replica, term = led()
     replica.propose(*VALUES)
     assert sum(beat(replica, term, 1) for _ in range(4)) >= 1
 
 
-def test_what_a_slow_follower_stores_is_not_sent_again_with_each_heartbeat() -> None:
+def test_entries_are_not_resent_to_a_slow_follower_on_every_heartbeat() -> None:
     replica, term = led()
     replica.group.reconnected(NodeIndex(1), replica.out)
     replica._sent()

@@ -1,7 +1,9 @@
-"""Raft's rules, one replica driven by hand. Sections are the paper's, or the thesis's where it says so.
+"""The rules of Raft, tested by driving one replica manually.
 
-Sources: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (extended version);
-Ongaro, "Consensus: Bridging Theory and Practice".
+Section numbers refer to the paper unless they are marked "Thesis".
+
+Sources: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (extended version); Ongaro,
+"Consensus: Bridging Theory and Practice".
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ Sent = list[tuple[int, Message]]
 
 
 class Replica:
-    """Node 0 of ``size``. What a step returns are the messages that may leave; others wait for :meth:`commit`."""
+    """Node 0 of ``size`` nodes. A step returns the messages that may be sent now. Others wait for :meth:`commit`."""
 
     def __init__(self, size: int = 3, disk: MemoryDisk | None = None, log: tuple[int, ...] = ()) -> None:
         self.disk, self.now = disk or MemoryDisk(), 100.0
@@ -73,7 +75,7 @@ class Replica:
         return self._sent()
 
     def lead(self) -> int:
-        """Win an election with the votes of all; return the term."""
+        """Win an election unanimously and return the term."""
         self.wait(3.0)
         term = self.group.log.term + 1
         for peer in range(1, self.size):
@@ -104,7 +106,7 @@ def only(sent: Sent) -> Any:
 
 def ask_vote(replica: Replica, peer: int, vote: Vote) -> bool:
     replica.hear(peer, vote)
-    # Whatever else waited leaves with it.
+    # Any other waiting messages are sent with it.
     answers = [each for to, each in [*replica.commit()] if to == peer and isinstance(each, VoteAnswer)]
     return answers[-1].is_given
 
@@ -115,14 +117,12 @@ def ask_vote(replica: Replica, peer: int, vote: Vote) -> bool:
 @pytest.mark.parametrize(
     ("last_term", "last_index", "is_given"), [(1, 9, False), (2, 2, False), (2, 3, True), (2, 4, True), (3, 1, True)]
 )
-def test_a_vote_goes_only_to_a_log_that_is_at_least_as_complete(
-    last_term: int, last_index: int, is_given: bool
-) -> None:
+def test_vote_is_granted_only_to_an_up_to_date_log(last_term: int, last_index: int, is_given: bool) -> None:
     """5.4.1, "Election restriction"."""
     assert ask_vote(Replica(log=(1, 2, 2)), 1, Vote(7, last_index, last_term)) is is_given
 
 
-def test_a_replica_votes_once_a_term_also_after_a_restart() -> None:
+def test_replica_votes_once_per_term_even_across_a_restart() -> None:
     """5.2: "Each server will vote for at most one candidate in a given term"."""
     replica = Replica()
     assert ask_vote(replica, 1, Vote(5, 0, 0))
@@ -132,7 +132,7 @@ def test_a_replica_votes_once_a_term_also_after_a_restart() -> None:
     assert ask_vote(again, 2, Vote(6, 0, 0))
 
 
-def test_a_vote_leaves_when_it_is_durable() -> None:
+def test_vote_is_sent_only_once_it_is_durable() -> None:
     """Figure 2: "Updated on stable storage before responding to RPCs"."""
     replica = Replica()
     assert replica.hear(1, Vote(5, 0, 0)) == []
@@ -140,7 +140,7 @@ def test_a_vote_leaves_when_it_is_durable() -> None:
 
 
 def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
-    """Figure 2, as above: after a power cut it could vote for another one in its term."""
+    """Figure 2, as above. After a power cut, the candidate could otherwise vote for another node in the same term."""
     replica = Replica()
     replica.wait(3.0)
     assert replica.hear(1, VoteAnswer(1, True, True)) == []
@@ -150,7 +150,7 @@ def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
     assert replica.group.lead is not None
 
 
-def test_nobody_stands_without_the_promise_of_a_majority() -> None:
+def test_election_starts_only_after_a_pre_vote_majority() -> None:
     """Thesis 9.6, "Preventing disruptions when a server rejoins the cluster" (PreVote)."""
     replica = Replica(size=5)
     assert {each for _, each in replica.wait(3.0)} == {Vote(1, 0, 0, is_trial=True)}
@@ -160,7 +160,7 @@ def test_nobody_stands_without_the_promise_of_a_majority() -> None:
     assert (replica.group.log.term, replica.group.log.vote) == (1, 1)
 
 
-def test_who_hears_a_leader_promises_and_gives_no_vote() -> None:
+def test_follower_of_a_live_leader_denies_pre_votes_and_votes() -> None:
     """Thesis 4.2.3: "if a server receives a RequestVote request within the minimum election timeout …"."""
     replica = Replica()
     replica.hear(1, Heartbeat(4, 1, 0, 0))
@@ -188,7 +188,7 @@ def test_a_leader_without_a_majority_steps_down() -> None:
 # ── the log ──
 
 
-def test_entries_are_taken_only_behind_one_that_is_the_leaders() -> None:
+def test_append_is_accepted_only_if_the_previous_entry_matches() -> None:
     """5.3, "Log matching": the consistency check, and the back-off that skips what cannot match."""
     replica = Replica(log=(1, 1, 2, 2))
     replica.hear(1, Append(5, 6, 4, (5,), (b"x",), 0))
@@ -199,7 +199,7 @@ def test_entries_are_taken_only_behind_one_that_is_the_leaders() -> None:
     assert replica.group.log.entries(1, 4) == [b"1", b"1", b"3", b"x"]
 
 
-def test_an_old_append_that_comes_late_takes_nothing_back() -> None:
+def test_stale_append_does_not_truncate_the_log() -> None:
     """5.3: only "if an existing entry conflicts with a new one" is it deleted, and all that follow it."""
     replica = Replica()
     replica.hear(1, Append(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
@@ -208,7 +208,7 @@ def test_an_old_append_that_comes_late_takes_nothing_back() -> None:
     assert replica.group.log.last == 3
 
 
-def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_the_leaders_own() -> None:
+def test_old_term_entry_commits_only_with_an_entry_of_the_current_term() -> None:
     """5.4.2 and figure 8."""
     replica = Replica(size=5, log=(1, 2))
     term = replica.lead()
@@ -221,7 +221,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_the_leaders_o
     assert replica.group.commit == 3
 
 
-def test_the_leaders_own_copy_counts_when_it_is_durable() -> None:
+def test_leaders_own_entry_counts_once_it_is_durable() -> None:
     """Thesis 10.2.1, "Writing to the leader's disk in parallel"."""
     replica = Replica()
     term = replica.lead()
@@ -232,7 +232,7 @@ def test_the_leaders_own_copy_counts_when_it_is_durable() -> None:
     assert replica.group.applicable == 2
 
 
-def test_a_restarted_follower_gets_what_it_lacks_although_the_first_entries_are_gone(
+def test_restarted_follower_catches_up_although_the_log_is_trimmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(log_module, "_TRIMMED_ENTRIES", 4)
@@ -248,7 +248,7 @@ def test_a_restarted_follower_gets_what_it_lacks_although_the_first_entries_are_
     assert (missing.previous_index, missing.entries) == (8, (b"1", b""))
 
 
-def test_large_entries_that_all_have_are_forgotten_with_the_next_heartbeat() -> None:
+def test_fully_replicated_large_entries_are_trimmed_at_the_next_heartbeat() -> None:
     replica = Replica(size=1)
     replica.lead()
     replica.propose(*[bytes(1_000_000)] * 3)
@@ -296,24 +296,24 @@ def test_no_read_is_confirmed_before_an_entry_of_the_leaders_term_is_committed()
     replica.hear(1, HeartbeatAnswer(term, begun))
     assert replica.out.reads == []
     replica.hear(1, AppendAnswer(term, 1, True))
-    # It waits until that is applied, too.
+    # The read also waits until that entry is applied.
     assert replica.out.reads == []
     replica.engine.raft_log.apply(GROUP, 1, [], [])
     replica.group.applied(replica.out)
     assert replica.out.reads == ["r"]
 
 
-def test_a_deposed_leader_gives_its_reads_back() -> None:
+def test_deposed_leader_returns_its_pending_reads() -> None:
     replica, term = leader_with_commit()
     replica.group.read("r")
     replica.hear(2, Heartbeat(term + 1, 1, 0, 0))
     assert (replica.out.reads, replica.out.lost_reads) == ([], ["r"])
 
 
-# ── handing over ──
+# ── leader transfer ──
 
 
-def test_leadership_goes_to_who_has_all_entries_and_stands_at_once() -> None:
+def test_leader_transfer_target_catches_up_and_campaigns_immediately() -> None:
     """Thesis 3.10, "Leadership transfer extension"."""
     replica, term = leader_with_commit()
     assert not replica.group.hand_over(NodeIndex(2), replica.now, replica.out)
@@ -329,7 +329,7 @@ def test_leadership_goes_to_who_has_all_entries_and_stands_at_once() -> None:
     assert (2, Vote(5, 0, 0, is_handover=True)) in heir.commit()
 
 
-def test_a_handover_that_failed_ends_after_an_election_timeout() -> None:
+def test_failed_leader_transfer_is_aborted_after_an_election_timeout() -> None:
     """Thesis 3.10: "If leadership transfer does not complete after about an election timeout, the prior leader …"."""
     replica, _ = leader_with_commit()
     replica.group.hand_over(NodeIndex(1), replica.now, replica.out)
@@ -350,9 +350,7 @@ def fail_to_commit(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize(("size", "still_leads"), [(3, False), (1, True)])
-def test_a_leader_whose_append_failed_leads_no_more_where_others_may_have_the_entry(
-    size: int, still_leads: bool
-) -> None:
+def test_leader_steps_down_if_followers_may_have_an_entry_it_failed_to_append(size: int, still_leads: bool) -> None:
     replica = Replica(size)
     replica.lead()
     fill(replica)
@@ -362,7 +360,7 @@ def test_a_leader_whose_append_failed_leads_no_more_where_others_may_have_the_en
     assert replica.group.log.last == 1
 
 
-def test_a_full_disk_does_not_hide_who_leads() -> None:
+def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
     replica = Replica()
     fill(replica)
     replica.hear(1, Vote(1, 0, 0))
@@ -371,7 +369,7 @@ def test_a_full_disk_does_not_hide_who_leads() -> None:
     assert (replica.group.leader, replica.group.log.term) == (2, 0)
 
 
-def test_entries_that_a_full_disk_brings_back_do_not_count_as_committed() -> None:
+def test_entries_restored_by_a_full_disk_rollback_are_not_committed() -> None:
     replica = Replica()
     replica.hear(1, Append(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
     replica.commit()
@@ -382,7 +380,7 @@ def test_entries_that_a_full_disk_brings_back_do_not_count_as_committed() -> Non
     assert replica.group.applicable == 0
 
 
-def test_what_a_full_disk_took_back_is_applied_again() -> None:
+def test_entries_are_reapplied_after_a_full_disk_rollback() -> None:
     replica, term = leader_with_commit()
     replica.commit()
     replica.propose(b"x")

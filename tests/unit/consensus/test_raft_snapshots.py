@@ -1,4 +1,4 @@
-"""A replica that takes a snapshot, driven by hand: what it acknowledged stays, whatever comes again or breaks off."""
+"""Raft snapshot installation: a replica keeps acknowledged entries if a snapshot is repeated or interrupted."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def part(number: int, key: bytes, *, last: int = 10, is_last: bool = True) -> by
 
 
 class Follower:
-    """Node 2 of three, in term 5 of node 0."""
+    """Node 2 of three, in term 5, whose leader is node 0."""
 
     def __init__(self, disk: MemoryDisk | None = None, *, is_voter: bool = False) -> None:
         self.disk = disk or MemoryDisk()
@@ -80,7 +80,7 @@ class Follower:
         return [key.removeprefix(HEAD) for key, _ in self.engine.scan(HEAD, HEAD + b"\xff")]
 
 
-def test_a_snapshot_that_comes_again_takes_back_no_entry() -> None:
+def test_repeated_snapshot_discards_no_entries() -> None:
     follower = Follower()
     follower.take(part(0, b"k"))
     follower.commit()
@@ -91,14 +91,14 @@ def test_a_snapshot_that_comes_again_takes_back_no_entry() -> None:
     assert follower.keys == [b"k"]
 
 
-def test_a_part_is_answered_once_it_is_durable() -> None:
+def test_snapshot_part_is_acknowledged_once_it_is_durable() -> None:
     follower = Follower()
     follower.take(part(0, b"k", is_last=False))
     (frame,) = follower.commit().peer_frames[LEADER]
     assert frame[0] == frames.SNAPSHOT_ANSWER
 
 
-def test_a_voter_that_takes_a_snapshot_votes_on_and_neither_stands_nor_takes_entries() -> None:
+def test_voter_receiving_a_snapshot_votes_but_does_not_campaign_or_append() -> None:
     follower = Follower(is_voter=True)
     follower.hear(Append(5, 0, 0, (1, 1), (b"", b""), 0))
     follower.take(part(0, b"k", is_last=False))
@@ -117,7 +117,7 @@ def test_a_voter_that_takes_a_snapshot_votes_on_and_neither_stands_nor_takes_ent
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_power_cut_leaves_no_voter_that_takes_half_a_snapshot_for_all_data(seed: int) -> None:
+def test_voter_never_treats_a_partial_snapshot_as_complete_after_a_power_cut(seed: int) -> None:
     follower = Follower(is_voter=True)
     for number, key in enumerate((b"a", b"b", b"c")):
         follower.hear(Append(5, number, 5 if number else 0, (5,), (key,), 0))
@@ -135,14 +135,14 @@ def test_a_power_cut_leaves_no_voter_that_takes_half_a_snapshot_for_all_data(see
     assert whole in (3, 10) or again.group.log.learner or not again.group.log.is_whole
 
 
-def test_a_learner_that_loses_entries_says_so() -> None:
+def test_learner_reports_lost_entries() -> None:
     follower = Follower()
     first = follower.hear(Append(5, 0, 0, (5, 5), (b"", b""), 0)).learner
     follower.take(part(0, b"k"))
     assert follower.group.log.learner > first
 
 
-def test_a_leader_sends_again_what_a_follower_lacks_that_had_acknowledged_it() -> None:
+def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
     log = GroupLog(engine.raft_log, 0, 1)
     log.save(5, 1)
@@ -156,13 +156,13 @@ def test_a_leader_sends_again_what_a_follower_lacks_that_had_acknowledged_it() -
     assert lead.followers[ME].match == 10
 
 
-def test_a_learner_that_is_admitted_votes_for_no_other_leader_of_its_term() -> None:
+def test_promoted_learner_votes_for_no_other_leader_in_its_term() -> None:
     follower = Follower()
     follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner))
     assert (follower.group.log.learner, follower.group.log.vote) == (0, LEADER + 1)
 
 
-def test_a_learner_is_admitted_although_an_answer_from_before_its_start_arrives_late():
+def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     log, start = Follower(is_voter=True).group.log, 77
     leader = Leader(log, [LEADER], 0.0)
     assert leader.hears(LEADER, start, 1.0)

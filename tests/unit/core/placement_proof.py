@@ -1,4 +1,4 @@
-"""What placement can do, found without the code under test: fair shares and a maximum flow over legal tables."""
+"""An independent oracle for placement, based on fair shares and a maximum flow over the legal tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def rack_of(member: PlacedNode) -> tuple[str, str]:
 
 
 def rack_limits(mine: Sequence[PlacedNode], replicas: int) -> dict[tuple[str, str], tuple[int, int]]:
-    """Deal the replicas out to the racks one by one, emptiest first: each rack's least and most of a partition."""
+    """Assign replicas to the emptiest rack one by one, and return each rack's minimum and maximum per partition."""
     sizes = Counter(map(rack_of, mine))
     dealt = dict.fromkeys(sizes, 0)
     for _ in range(replicas):
@@ -37,7 +37,7 @@ def rack_limits(mine: Sequence[PlacedNode], replicas: int) -> dict[tuple[str, st
 
 
 def fair_shares(mine: Sequence[PlacedNode], partitions: int, replicas: int, *, with_racks: bool) -> dict[str, float]:
-    """Find by bisection the level of Σ level·weight, clipped at the partitions and, if asked, at the racks' limits."""
+    """Find the level of Σ level·weight by bisection, capped at the partition count and optionally at rack limits."""
     limits = rack_limits(mine, replicas) if with_racks else {}
 
     def shares(level: float, some: Sequence[PlacedNode]) -> dict[str, float]:
@@ -75,7 +75,7 @@ def table_exists(
     fixed: Sequence[Sequence[str]],
     free: Sequence[Sequence[str]],
 ) -> bool:
-    """Say by a maximum flow whether a legal table within ``caps`` holds ``fixed`` and takes the rest from ``free``."""
+    """Decide by maximum flow whether a legal table within ``caps`` keeps ``fixed`` and takes the rest from ``free``."""
     rack_by_name = {m.name: rack_of(m) for m in mine}
     limits = rack_limits(mine, replicas)
     capacity: dict[object, dict[object, int]] = {"s": {}, "t": {}}
@@ -148,11 +148,13 @@ def check_load(
     free: Sequence[Sequence[str]] | None = None,
     most: Mapping[str, int] | None = None,
 ) -> int:
-    """Assert that loads keep the usual bound or that no table keeps less; return how many nodes needed the proof.
+    """Assert that the loads meet the usual bound, or that no table achieves lower loads.
 
-    ``fixed`` are the replicas that must stay (they excuse no others), ``free`` who may hold each partition besides,
-    ``most`` how many replicas a node may take at all.
-    Where either binds, a node may also hold the fairest share that the racks allow, rounded up.
+    ``fixed`` lists the replicas that must stay, which do not excuse any others. ``free`` lists the other nodes that may
+    hold each partition. ``most`` is the maximum number of replicas per node. Where either constraint is binding, a node
+    may also hold the fairest share that the racks allow, rounded up.
+
+    Return the number of nodes that needed the proof.
     """
     loads = Counter(name for names in table for name in names)
     proven = 0

@@ -1,4 +1,4 @@
-"""What a client's role and keyspaces let it do."""
+"""Authorization of clients by role and keyspace."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvbus.errors import Unauthorized
         ("admin", "delete", None),
     ],
 )
-def test_a_role_has_its_operations_and_no_others(role: str, op: str, needed: str | None) -> None:
+def test_role_permits_only_its_own_operations(role: str, op: str, needed: str | None) -> None:
     grant = Grant("shop", role)
     if needed is None:
         grant.check(op, {})
@@ -31,13 +31,13 @@ def test_a_role_has_its_operations_and_no_others(role: str, op: str, needed: str
         grant.check(op, {})
 
 
-def test_every_role_may_introduce_itself_and_see_what_the_cluster_is() -> None:
+def test_every_role_may_send_hello_and_read_cluster_information() -> None:
     for role in ROLES:
         for op in ("hello", "ping", "topology", "stats", "admin.faults"):
             Grant("shop", role, ("cart",)).check(op, {})
 
 
-def test_a_client_of_some_keyspaces_may_use_no_other_one() -> None:
+def test_client_restricted_to_keyspaces_cannot_use_others() -> None:
     grant = Grant("shop", "write", ("cart", "prices"))
     grant.check("put", {"ks": "prices"})
     for fields in ({}, {"ks": "default"}, {"ks": ["cart"]}):
@@ -45,7 +45,7 @@ def test_a_client_of_some_keyspaces_may_use_no_other_one() -> None:
             grant.check("put", fields)
 
 
-def test_whose_key_was_withdrawn_is_told_so() -> None:
+def test_client_with_revoked_credentials_is_notified() -> None:
     Withdrawn().check("hello", {})
     for op in ("get", "stats", "topology"):
         with pytest.raises(Unauthorized, match="withdrawn"):

@@ -1,4 +1,4 @@
-"""Columns: every list of byte strings has one encoding, and no other bytes are taken."""
+"""The column codec: each list of byte strings has exactly one encoding, and all other bytes are rejected."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ columns = st.lists(st.none() | st.binary(max_size=20), max_size=8)
 
 
 @given(columns, st.binary(max_size=9), st.binary(max_size=9))
-def test_columns_round_trip_wherever_they_lie(items: list[bytes | None], before: bytes, behind: bytes) -> None:
+def test_columns_round_trip_at_any_offset(items: list[bytes | None], before: bytes, behind: bytes) -> None:
     packed = pack_column(items)
     assert unpack_column(before + packed + behind, len(before)) == (items, len(before) + len(packed))
 
 
 @given(columns, st.data())
-def test_a_cut_column_is_refused(items: list[bytes | None], data: st.DataObject) -> None:
+def test_truncated_column_is_rejected(items: list[bytes | None], data: st.DataObject) -> None:
     packed = pack_column(items)
     with pytest.raises(ColumnError):
         unpack_column(packed[: data.draw(st.integers(0, len(packed) - 1))])
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_refused_or_a_column(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_decode_to_a_column(data: bytes) -> None:
     try:
         items, end = unpack_column(data)
     except ColumnError:

@@ -13,7 +13,7 @@ def test_batches_are_accepted_once_in_any_order_and_for_each_peer():
     assert forwards.accept(2, 5)
 
 
-def test_a_duplicate_is_refused_however_many_batches_came_between():
+def test_a_duplicate_is_rejected_however_many_batches_came_between():
     forwards = ForwardFilter(BITS)
     assert all(forwards.accept(1, batch) for batch in range(5000))
     assert not any(forwards.accept(1, batch) for batch in range(5000))

@@ -1,4 +1,4 @@
-"""What a witness's word is worth: it is about one heartbeat, and about no later one."""
+"""The failure detector: a suspicion applies to one heartbeat and not to later ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ DOWN = Verdict("down", (FIRST, SECOND))
 
 
 def accused(heartbeat: Heartbeat = (1, 5)) -> FailureDetector:
-    """Return a detector to which two nodes have said that they hear no more of a third."""
+    """Return a detector to which two nodes have reported that they miss a third node's heartbeats."""
     detector = FailureDetector(ME)
     detector.begin_round((1, 1), 0)
     for witness in (FIRST, SECOND):
@@ -18,24 +18,24 @@ def accused(heartbeat: Heartbeat = (1, 5)) -> FailureDetector:
     return detector
 
 
-def test_two_words_about_the_heartbeat_that_is_known_count() -> None:
+def test_two_suspicions_of_the_current_heartbeat_mark_a_node_down() -> None:
     assert accused().verdict(ACCUSED) == DOWN
 
 
-def test_a_higher_heartbeat_ends_both_whoever_tells_of_it() -> None:
+def test_higher_heartbeat_from_any_node_clears_all_suspicions() -> None:
     for higher in ((1, 6), (2, 1)):
         detector = accused()
         detector.take(FIRST, [(1, 1), higher, (1, 10), (1, 9)], 0)
         assert detector.verdict(ACCUSED) == Verdict("up", ())
 
 
-def test_a_word_about_a_heartbeat_that_is_past_does_not_count() -> None:
+def test_suspicion_of_an_old_heartbeat_is_ignored() -> None:
     detector = accused((1, 6))
     detector.take(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 1 << ACCUSED)
     assert detector.verdict(ACCUSED) == Verdict("suspect", (SECOND,))
 
 
-def test_a_witness_takes_its_word_back_by_its_next_digest_and_not_by_an_older_one() -> None:
+def test_only_a_newer_digest_withdraws_a_suspicion() -> None:
     detector = accused()
     detector.take(FIRST, [(1, 1), (1, 5), (1, 8), (1, 9)], 0)
     assert detector.verdict(ACCUSED) == DOWN

@@ -1,4 +1,4 @@
-"""Which partitions share a Raft group, and who has to know it: nodes, data directories, clients, new clusters."""
+"""How partitions share Raft groups, and the effect on nodes, data directories, clients and new clusters."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def config(folder: Path, cluster: str = "") -> NodeConfig:
 
 
 @pytest.mark.parametrize("nodes", [3, 5, 8])
-def test_a_run_of_partitions_lives_with_the_owners_of_its_first_one(nodes: int) -> None:
+def test_partition_range_is_placed_on_the_owners_of_its_first_partition(nodes: int) -> None:
     shared = topology(nodes)
     for partition, group in enumerate(shared.raft_group_of):
         assert group == partition // 8 * 8
@@ -48,40 +48,40 @@ def test_a_run_of_partitions_lives_with_the_owners_of_its_first_one(nodes: int) 
     assert shared.owners_in(AP) == shared.owners
 
 
-def test_the_groups_are_led_by_all_nodes_in_turn() -> None:
+def test_group_leadership_rotates_over_all_nodes() -> None:
     counts = Counter(topology(3).raft_owners[group][0] for group in range(0, 64, 8))
     assert sorted(counts.values()) == [2, 3, 3]
 
 
-def test_without_a_number_each_partition_is_a_group_with_its_own_owners() -> None:
+def test_each_partition_is_its_own_group_if_raft_groups_is_unset() -> None:
     alone = topology(5, None)
     assert (alone.raft_group_of, alone.raft_owners) == ([*range(64)], alone.owners)
 
 
 @pytest.mark.parametrize("groups", ["0", "-8", "12"])
-def test_a_number_that_is_no_power_of_two_is_refused(tmp_path: Path, groups: str) -> None:
+def test_group_count_must_be_a_power_of_two(tmp_path: Path, groups: str) -> None:
     with pytest.raises(ConfigError, match=r"\[cluster\] raft_groups: .* take a power of two, such as 8"):
         config(tmp_path, f"raft_groups = {groups}")
 
 
-def test_data_and_members_of_earlier_clusters_fit_a_configuration_without_a_number_alone(tmp_path: Path) -> None:
+def test_older_clusters_match_only_a_config_with_one_group_per_partition(tmp_path: Path) -> None:
     earlier, shared = config(tmp_path), config(tmp_path, "raft_groups = 8")
     assert layout(earlier) == "members n1(dc1,r1,1), 64 partitions, replicas 3"
     assert layout(shared) == layout(earlier) + ", 8 Raft groups"
     assert shared.agreement() != earlier.agreement()
-    # As many as partitions is what there was, and there can be no more.
+    # One group per partition is the layout of earlier releases, and it is also the maximum.
     for same in (config(tmp_path, "raft_groups = 64"), config(tmp_path, "raft_groups = 128")):
         assert (layout(same), same.agreement()) == (layout(earlier), earlier.agreement())
 
 
-def test_a_new_cluster_has_eight_and_an_earlier_one_keeps_its_groups(tmp_path: Path) -> None:
+def test_new_cluster_has_eight_groups_and_an_existing_one_keeps_its_count(tmp_path: Path) -> None:
     def written(**changes: str) -> list[int | None]:
         write_configs(nodes, mode=None, extra=None, environ=changes)
         return [tomllib.loads(Path(node.config).read_text())["cluster"].get("raft_groups") for node in nodes]
 
     nodes = [planned_node(tmp_path, number, 21_900) for number in range(3)]
     assert written(KVBUS_CLUSTER__PARTITIONS="4") == [8, 8, 8]
-    # One whose folder was lost gets what the others have.
+    # A node whose directory was lost gets the same setting as the others.
     Path(nodes[1].config).unlink()
     assert written() == [8, 8, 8]
     for node in nodes:
@@ -90,7 +90,7 @@ def test_a_new_cluster_has_eight_and_an_earlier_one_keeps_its_groups(tmp_path: P
     assert written() == [None, None, None]
 
 
-def test_a_client_sends_the_keys_of_a_run_to_the_owners_of_its_first_partition() -> None:
+def test_client_routes_a_group_to_the_owners_of_its_first_partition() -> None:
     shared = topology(5)
     nodes = [{"name": member.name, "client": member.client} for member in shared.members]
     reply = {"hash": "mmh3_x64_128", "nodes": nodes, "owners": [list(row) for row in shared.owners]}
@@ -102,7 +102,7 @@ def test_a_client_sends_the_keys_of_a_run_to_the_owners_of_its_first_partition()
             assert {*table.groups[table.group_of(keyspace.name, key)]} == {f"tcp://c{owner}:1" for owner in owners}
 
 
-def test_operations_of_one_group_are_one_entry_as_long_as_that_stays_small() -> None:
+def test_operations_of_one_group_share_a_log_entry_up_to_a_size_limit() -> None:
     shared = topology(5)
     columns = RequestColumns("put", "bank", DEFAULT_OPTIONS)
     columns.keys, columns.slots = [b"%d" % number for number in range(300)], list(range(300))
@@ -131,7 +131,7 @@ def test_the_groups_stay_evenly_spread_as_members_come_and_go() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_groups_have_leaders_while_a_cluster_grows_to_its_number_of_replicas(nodes: int) -> None:
+def test_groups_have_leaders_while_a_cluster_grows_to_its_replication_factor(nodes: int) -> None:
     growing = topology(nodes)
     document = joined(growing.state, Member(name="n9", client="", peer="", gossip=""), "")
     for partition in range(64):

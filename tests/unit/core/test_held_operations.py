@@ -1,4 +1,4 @@
-"""What the intake holds back: operations on a key on which their client has an earlier one without an answer."""
+"""Per-key ordering: an operation waits while its client has an earlier one in flight on the same key."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SERVED = {name: ServedKeyspace("ap", "ctx", mode_plugin("ap").operations) for na
 
 
 class Desk:
-    """An intake whose requests are answered by hand; a request's id is its number."""
+    """An intake whose requests the test answers manually. A request's id is its number."""
 
     def __init__(self, most: int = 100) -> None:
         self.held = HeldOperations(most)
@@ -26,7 +26,7 @@ class Desk:
         self.refused: list[tuple[object, str]] = []
 
     def send(self, *requests: dict[str, Any], client: bytes = b"client") -> list[RequestColumns]:
-        """Return what begins at once."""
+        """Submit requests and return the operations that start immediately."""
         for fields in requests:
             self.intake.add(ClientOrigin(client, False), dumps(fields))
         tick = Tick(self.now, 0)
@@ -34,7 +34,7 @@ class Desk:
         return self.began(tick.requests)
 
     def answer(self, *ids: int) -> list[RequestColumns]:
-        """Return what begins with these answers."""
+        """Complete requests and return the operations that start as a result."""
         return self.began(self.held.next([self.calls.pop(number) for number in ids], self.now))
 
     def began(self, found: list[RequestColumns]) -> list[RequestColumns]:
@@ -55,7 +55,7 @@ def shown(found: list[RequestColumns]) -> list[tuple[str, list[object]]]:
     return [(columns.kind, [call.id for call in columns.calls]) for columns in found]
 
 
-def test_the_next_operation_on_a_key_begins_with_the_answer_to_the_one_before() -> None:
+def test_next_operation_on_a_key_starts_when_the_previous_one_completes() -> None:
     desk = Desk()
     assert shown(desk.send(put(1), {"id": 2, "op": "delete", "key": b"k"}, get(3), put(4, ttl_ms=9))) == [("put", [1])]
     assert shown(desk.send(get(5))) == []
@@ -71,14 +71,14 @@ def test_other_keys_keyspaces_and_clients_do_not_wait() -> None:
     assert shown(desk.send(get(4), client=b"another")) == [("get", [4])]
 
 
-def test_gets_go_side_by_side_and_a_write_waits_for_all_of_them() -> None:
+def test_gets_run_concurrently_and_a_write_waits_for_all_of_them() -> None:
     desk = Desk()
     assert shown(desk.send(get(1), get(2))) == [("get", [1, 2])]
     assert shown(desk.send(get(3), put(4), get(5))) == [("get", [3])]
     assert [shown(desk.answer(number)) for number in (3, 1, 2, 4)] == [[], [], [("put", [4])], [("get", [5])]]
 
 
-def test_writes_that_ask_for_the_same_begin_together_in_order() -> None:
+def test_writes_with_equal_options_start_together_in_order() -> None:
     desk = Desk()
     assert shown(desk.send(*map(put, range(1, 6)), put(6, w=1), put(7))) == [("put", [1])]
     (columns,) = desk.answer(1)
@@ -87,7 +87,7 @@ def test_writes_that_ask_for_the_same_begin_together_in_order() -> None:
     assert shown(desk.answer(5)) == [("put", [6])]
 
 
-def test_a_batch_begins_without_those_of_its_keys_that_have_to_wait() -> None:
+def test_batch_starts_without_its_blocked_keys() -> None:
     desk = Desk()
     desk.send(put(1, b"b"))
     batch = {"id": 2, "op": "mput", "keys": [b"a", b"b", b"c", b"b"], "values": [b"1", b"2", b"3", b"4"]}
@@ -100,7 +100,7 @@ def test_a_batch_begins_without_those_of_its_keys_that_have_to_wait() -> None:
     assert shown(desk.answer(3)) == []
 
 
-def test_a_key_may_stand_several_times_in_a_batch() -> None:
+def test_key_may_appear_several_times_in_a_batch() -> None:
     desk = Desk()
     (columns,) = desk.send({"id": 1, "op": "mput", "keys": [b"a", b"a"], "values": [b"1", b"2"]})
     assert (columns.keys, columns.values, columns.slots) == ([b"a", b"a"], [b"1", b"2"], [0, 1])
@@ -108,7 +108,7 @@ def test_a_key_may_stand_several_times_in_a_batch() -> None:
     assert shown(desk.answer(1)) == [("put", [2])]
 
 
-def test_the_wait_comes_off_the_deadline_and_what_waits_for_all_of_it_is_refused() -> None:
+def test_wait_is_deducted_from_the_deadline_and_expired_operations_are_rejected() -> None:
     desk, out = Desk(), Effects()
     desk.send(put(1, deadline_ms=60_000), put(2, deadline_ms=1000), put(3, deadline_ms=9000))
     desk.now = 0.8
@@ -120,7 +120,7 @@ def test_the_wait_comes_off_the_deadline_and_what_waits_for_all_of_it_is_refused
     assert 7000 < columns.options.deadline_ms < 8051
 
 
-def test_so_many_may_wait_and_no_more() -> None:
+def test_number_of_waiting_operations_is_limited() -> None:
     desk = Desk(most=2)
     desk.send(*map(put, range(1, 6)))
     assert desk.refused == [(4, "overloaded"), (5, "overloaded")]

@@ -1,4 +1,4 @@
-"""Engine keys as people read them."""
+"""Human-readable formatting of engine keys."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ from kvbus.core.keyspace import Keyspace
         (b"", ""),
     ],
 )
-def test_space_partition_and_key_stand_beside_each_other(rest: bytes, text: str) -> None:
+def test_formatted_key_shows_keyspace_partition_and_key(rest: bytes, text: str) -> None:
     keyspace = Keyspace(name="default")
     assert engine_key_text(keyspace.engine_head(12) + rest) == f"{keyspace.space:08x}/12/{text}"
 
 
-def test_what_ends_inside_the_head_is_hexadecimal() -> None:
+def test_key_shorter_than_its_prefix_is_shown_in_hex() -> None:
     assert engine_key_text(b"\x00\x01") == "0x0001"
     assert engine_key_text(b"") == "0x"
 
 
-def test_a_long_key_is_cut_where_that_is_asked_for() -> None:
+def test_long_key_is_truncated_on_request() -> None:
     key = bytes(6) + b"k" * 100
     assert engine_key_text(key, 20) == "00000000/0/kkkkkkkk…"
     assert len(engine_key_text(key)) == len("00000000/0/") + 100
 
 
 @given(st.binary(max_size=30), st.binary(max_size=30))
-def test_texts_are_equal_only_for_equal_bytes(one: bytes, other: bytes) -> None:
+def test_distinct_keys_have_distinct_texts(one: bytes, other: bytes) -> None:
     assert (escaped(one) == escaped(other)) == (one == other)
     assert escaped(one).isprintable()

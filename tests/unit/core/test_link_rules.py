@@ -1,4 +1,4 @@
-"""One direction under rules: what is lost, late, doubled or held, and in which order it arrives."""
+"""Fault rules on one direction of a link: loss, delay, duplication, clogging and delivery order."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def test_without_rules_everything_passes_at_once() -> None:
 
 
 @pytest.mark.parametrize("cut", [rule(PARTITION), rule("drop")])
-def test_a_cut_loses_everything_and_counts_it(cut: Rule) -> None:
+def test_network_partition_drops_and_counts_all_frames(cut: Rule) -> None:
     made = way(cut)
     assert [made.take(frame, 0.0) for frame in frames(5)] == [[]] * 5
     assert (made.is_cut, made.lost, made.arrivals(1e9)) == (True, 5, [])
 
 
-def test_a_chance_loses_its_share() -> None:
+def test_loss_rule_drops_the_configured_fraction() -> None:
     made = way(rule("drop", chance=0.3))
     passed = sum(len(made.take(frame, 0.0)) for frame in frames(10_000))
     assert 0.67 < passed / 10_000 < 0.73
@@ -47,7 +47,7 @@ def test_a_chance_loses_its_share() -> None:
     assert not made.is_cut
 
 
-def test_a_chance_doubles_its_share() -> None:
+def test_duplicate_rule_duplicates_the_configured_fraction() -> None:
     made = way(rule("duplicate", chance=0.25))
     taken = [made.take(frame, 0.0) for frame in frames(10_000)]
     assert all(each in ([frame], [frame] * 2) for frame, each in zip(frames(10_000), taken, strict=True))
@@ -79,7 +79,7 @@ def test_jitter_never_lets_one_frame_overtake_another(gaps_ms: list[int], ms: in
     assert arrived + made.arrivals(latest) == frames(len(gaps_ms))
 
 
-def test_jitter_delays_by_no_more_than_it_says() -> None:
+def test_jitter_stays_within_its_limit() -> None:
     delays: list[float] = []
     for seed in range(300):
         made = way(rule("delay", ms=100, jitter_ms=50), seed=seed)
@@ -98,7 +98,7 @@ def test_a_shorter_delay_waits_behind_the_frames_of_a_longer_one() -> None:
     assert made.arrivals(1.1) == [b"a", b"b"]
 
 
-def test_a_clog_holds_until_the_heal_and_then_lets_go_in_order() -> None:
+def test_clog_holds_frames_until_healed_and_releases_them_in_order() -> None:
     made = way(rule("clog"))
     assert [made.take(frame, 0.0) for frame in frames(3)] == [[]] * 3
     assert (made.arrivals(1e9), made.due_at) == ([], None)
@@ -109,7 +109,7 @@ def test_a_clog_holds_until_the_heal_and_then_lets_go_in_order() -> None:
 
 
 @pytest.mark.parametrize("holding", [rule("clog"), rule("delay", ms=60_000)])
-def test_what_finds_no_room_is_lost_and_the_rest_is_kept(holding: Rule) -> None:
+def test_overflowing_frames_are_dropped_and_the_rest_are_kept(holding: Rule) -> None:
     made = way(holding, room_bytes=1000)
     for _ in range(100):
         made.take(bytes(36), 0.0)
@@ -118,7 +118,7 @@ def test_what_finds_no_room_is_lost_and_the_rest_is_kept(holding: Rule) -> None:
     assert len(made.arrivals(0.0)) == 10
 
 
-def test_a_cut_loses_what_is_under_way() -> None:
+def test_network_partition_drops_frames_in_flight() -> None:
     made = way(rule("delay", ms=10))
     made.take(b"a", 0.0)
     made.add(rule(PARTITION))
@@ -126,7 +126,7 @@ def test_a_cut_loses_what_is_under_way() -> None:
     assert (made.arrivals(1.0), made.lost) == ([], 1)
 
 
-def test_a_lost_connection_loses_what_was_under_way_on_it() -> None:
+def test_lost_connection_drops_its_frames_in_flight() -> None:
     made = way(rule("clog"))
     made.take(b"a", 0.0)
     made.forget()
@@ -134,14 +134,14 @@ def test_a_lost_connection_loses_what_was_under_way_on_it() -> None:
     assert (made.arrivals(0.0), made.lost, made.held_bytes) == ([], 1, 0)
 
 
-def test_a_doubled_frame_is_delayed_twice_in_a_row() -> None:
+def test_duplicated_frame_is_delayed_twice_in_a_row() -> None:
     made = way(rule("duplicate"), rule("delay", ms=10))
     for frame in frames(2):
         made.take(frame, 0.0)
     assert made.arrivals(1.0) == [b"0", b"0", b"1", b"1"]
 
 
-def test_a_rule_replaces_the_one_of_its_kind() -> None:
+def test_rule_replaces_an_earlier_rule_of_the_same_kind() -> None:
     made = way(rule("drop"), rule("drop", chance=1e-9))
     assert not made.is_cut
     assert made.take(b"a", 0.0) == [b"a"]
@@ -158,7 +158,7 @@ def test_a_rule_replaces_the_one_of_its_kind() -> None:
         ({"kind": "delay", "ms": 60_001}, "60000"), ({"kind": PARTITION, "chance": 0.5}, "no chance"),
     ],
 )  # fmt: skip
-def test_a_rule_that_makes_no_sense_is_refused_with_its_mend(wrong: dict[str, Any], fix: str) -> None:
+def test_invalid_rule_is_rejected_with_the_fix(wrong: dict[str, Any], fix: str) -> None:
     with pytest.raises(ConfigError, match=fix):
         Rule(sides="n1 -> n2", **wrong)
 

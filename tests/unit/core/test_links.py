@@ -1,4 +1,4 @@
-"""The state of links: down, up, silent; the order of candidates; the pace at which a read is hedged."""
+"""Link states (down, up and silent), the order of candidate replicas, and the delay before a hedged read."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def links() -> Links:
     return links
 
 
-def test_at_the_start_only_this_node_can_be_reached() -> None:
+def test_only_the_local_node_is_reachable_at_start() -> None:
     links = Links(ME, 3)
     assert (links.reachable(), links.responsive(0.0)) == (0b001, 0b001)
     assert links.states(0.0) == {ME: "up", A: "down", B: "down"}
@@ -35,7 +35,7 @@ def test_a_lost_link_is_down_and_counted_once(links: Links) -> None:
     assert links.states(0.0)[B] == "down"
 
 
-def test_a_peer_that_owes_an_answer_too_long_is_silent_until_it_is_heard(links: Links) -> None:
+def test_peer_with_an_overdue_response_is_silent_until_it_responds(links: Links) -> None:
     links.sent(A, 1.0)
     assert links.responsive(1.49) == 0b111
     assert links.responsive(1.5) == 0b101
@@ -45,7 +45,7 @@ def test_a_peer_that_owes_an_answer_too_long_is_silent_until_it_is_heard(links: 
     assert links.responsive(2.51) == 0b101
 
 
-def test_a_peer_that_owes_nothing_is_never_silent(links: Links) -> None:
+def test_peer_without_pending_requests_is_never_silent(links: Links) -> None:
     links.sent(A, 1.0)
     links.sent(A, 1.1)
     links.heard(A, 1.2)
@@ -57,7 +57,7 @@ def test_a_peer_that_owes_nothing_is_never_silent(links: Links) -> None:
     assert links.responsive(99.0) == 0b111
 
 
-def test_silence_outlasts_the_patience_of_those_who_waited(links: Links) -> None:
+def test_peer_stays_silent_after_its_requests_are_abandoned(links: Links) -> None:
     links.sent(A, 1.0)
     links.forgiven(A)
     assert links.responsive(9.0) == 0b101
@@ -65,18 +65,18 @@ def test_silence_outlasts_the_patience_of_those_who_waited(links: Links) -> None
     assert links.responsive(99.0) == 0b111
 
 
-def test_a_new_link_ends_silence(links: Links) -> None:
+def test_reconnect_clears_the_silent_state(links: Links) -> None:
     links.sent(A, 1.0)
     links.set(A, True)
     assert links.responsive(9.0) == 0b111
 
 
-def test_candidates_are_this_node_then_peers_in_turn(links: Links) -> None:
+def test_candidates_are_the_local_node_then_peers_round_robin(links: Links) -> None:
     assert [links.candidates(ALL, turn, 0.0) for turn in range(3)] == [[A, B, ME], [B, A, ME], [A, B, ME]]
     assert [links.candidates(PEERS, turn, 0.0)[-1] for turn in range(4)] == [B, A, B, A]
 
 
-def test_silent_candidates_come_last_and_lost_ones_not_at_all(links: Links) -> None:
+def test_silent_candidates_come_last_and_down_ones_are_omitted(links: Links) -> None:
     links.sent(A, 0.0)
     assert [links.candidates(PEERS, turn, 9.0)[-1] for turn in range(4)] == [B] * 4
     links.set(B, False)
@@ -94,7 +94,7 @@ def test_hedging_waits_for_the_99th_percentile_within_its_bounds(links: Links) -
     assert links.hedge_after(B) == 0.05
 
 
-def test_a_peer_that_lags_gets_no_more_writes_until_half_of_them_are_taken_though_it_answers() -> None:
+def test_lagging_peer_gets_no_writes_until_half_its_backlog_is_acknowledged() -> None:
     links = Links(ME, 3, waiting_bytes=4 * MIB)
     links.set(A, True)
     for batch in range(1, 5):
@@ -109,7 +109,7 @@ def test_a_peer_that_lags_gets_no_more_writes_until_half_of_them_are_taken_thoug
     assert links.writable() == 0b011
 
 
-def test_a_new_connection_has_nothing_to_take() -> None:
+def test_reconnect_clears_the_write_backlog() -> None:
     links = Links(ME, 3, waiting_bytes=100)
     links.set(A, True)
     links.sent(A, 0.0, 101, 7)
@@ -119,7 +119,7 @@ def test_a_new_connection_has_nothing_to_take() -> None:
     assert links.writable() == 0b011
 
 
-def test_small_writes_are_forgotten_as_they_are_taken() -> None:
+def test_small_writes_are_forgotten_as_they_are_acknowledged() -> None:
     links = Links(ME, 3, waiting_bytes=100)
     links.set(A, True)
     for batch in range(1, 1000):
@@ -133,7 +133,7 @@ def test_a_node_waits_for_its_own_disk_no_longer_than_for_the_quickest_peer(link
     assert links.hedge_after(A) == 0.05
 
 
-def test_a_silence_is_told_once_and_the_next_one_in_time(links: Links) -> None:
+def test_each_silence_is_reported_once_and_on_time(links: Links) -> None:
     links.sent(A, 1.0)
     links.sent(B, 1.2)
     assert [links.look_ahead(now) for now in (1.4, 1.5, 1.6, 1.7, 9.0)] == [False, True, False, True, False]

@@ -1,7 +1,7 @@
-"""The bound on a node's load, in the requirement's own words.
+"""The bound on a node's load, as the requirement states it.
 
-Load ≤ max(⌈share⌉, 1.10 × share) or the proven optimum. Shares are worked out here; whether less was possible is
-decided by a maximum flow over the legal tables, never by the code under test.
+The load is at most max(⌈share⌉, 1.10 × share), or it is the proven optimum. The tests compute the shares themselves. A
+maximum flow over the legal tables decides whether a lower load was possible, independently of the code under test.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def test_the_bound_of_equal_nodes_is_the_formula(count: int) -> None:
 def test_the_bound_of_unequal_nodes_is_the_formula_where_racks_leave_them_their_shares(
     weights: Sequence[int], racks: int
 ) -> None:
-    """Twelve nodes of these weights, turn by turn in each rack, so that the racks weigh the same."""
+    """Twelve nodes take these weights in turn within each rack, so that all racks have the same weight."""
     chosen = [weights[i // racks % len(weights)] for i in range(12 * racks)]
     bounds = load_bounds(members_of([float(w) for w in chosen], racks), partitions=PARTITIONS, replicas=REPLICAS)
     shares = [Fraction(PARTITIONS * REPLICAS * weight, sum(chosen)) for weight in chosen]
@@ -48,8 +48,8 @@ def test_the_bound_of_unequal_nodes_is_the_formula_where_racks_leave_them_their_
 
 
 @pytest.mark.parametrize("weight", [0.9, 0.898, 0.89, 0.85, 0.8])
-def test_a_node_that_holds_more_than_its_new_weight_allows_gives_away_until_it_keeps_the_bound(weight: float) -> None:
-    """Its load lies between 1.10 and 1.26 of its new share: nothing but the bound makes it give."""
+def test_node_sheds_replicas_until_it_meets_the_bound_of_its_new_weight(weight: float) -> None:
+    """The node's load is 1.10 to 1.26 times its new share, so only the bound forces it to shed replicas."""
     equal = members_of([1.0] * 10)
     before = place(None, equal, partitions=PARTITIONS, replicas=REPLICAS)
     lighter = [PlacedNode(name="n00", rack="r0", weight=weight), *equal[1:]]
@@ -62,8 +62,8 @@ def test_a_node_that_holds_more_than_its_new_weight_allows_gives_away_until_it_k
 
 @pytest.mark.parametrize("racks", [1, 4])
 @pytest.mark.parametrize("seed", range(3))
-def test_loads_keep_the_bound_or_are_the_proven_optimum_through_every_change_of_weights(seed: int, racks: int) -> None:
-    """Weights that change a little leave nodes just above their bound, from where only the bound can bring them."""
+def test_loads_meet_the_bound_or_are_optimal_after_every_weight_change(seed: int, racks: int) -> None:
+    """Small weight changes leave nodes just above their bound, where only the bound forces replicas to move."""
     chance = Random(seed)
     table = None
     was_over = 0

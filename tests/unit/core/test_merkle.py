@@ -1,4 +1,4 @@
-"""Hash trees: equal copies have equal ones, in whatever order, and a difference is found where it is."""
+"""Merkle trees: equal replicas have equal trees in any insertion order, and differences are located correctly."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_buckets_that_differ_are_those_of_changed_keys(one: dict[bytes, byte
     assert (tree_of(one).root() == tree_of(other).root()) == (one == other)
 
 
-def test_a_record_that_moves_between_two_keys_of_a_bucket_is_seen() -> None:
+def test_record_moving_between_keys_of_one_bucket_is_detected() -> None:
     first = b"0"
     second = next(key for number in range(1, 9999) if bucket_of(key := b"%d" % number) == bucket_of(first))
     assert tree_of({first: b"r"}).root() != tree_of({second: b"r"}).root()

@@ -1,4 +1,4 @@
-"""A node around its modes: routing by keyspace and frame kind, its own requests, stopping."""
+"""The node: routing to modes by keyspace and frame kind, node-level requests, and shutdown."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def node(*plugin_names: str) -> Node:
 
 
 def stepped(machine: Node, tick: Tick) -> list[Call]:
-    """Step, commit, step again; return what was answered."""
+    """Step, commit and step again, and return the replies."""
     out = Effects()
     machine.step(tick, out)
     done = Tick(tick.now, tick.wall_ms)
@@ -67,7 +67,7 @@ def asked(machine: Node, op: str, **fields: Any) -> Call:
 
 
 def columns(machine: Node, keyspace: str, op: str) -> RequestColumns:
-    """Ask about a key that node 1 owns."""
+    """Build a request for a key that node 1 owns."""
     found = RequestColumns(op, keyspace, DEFAULT_OPTIONS)
     found.calls, found.slots = [Call(ORIGIN, keyspace.encode(), op, op, 1, False)], [0]
     found.keys = [b"d" if keyspace == "ap" else b"a"]
@@ -75,7 +75,7 @@ def columns(machine: Node, keyspace: str, op: str) -> RequestColumns:
     return found
 
 
-def test_hello_tells_who_this_is_and_what_it_serves() -> None:
+def test_hello_reports_the_nodes_identity_and_what_it_serves() -> None:
     fields = asked(node("ap"), "hello", v=1).fields or {}
     assert (fields["v"], fields["node"], fields["cluster"], fields["version"]) == (1, "n1", "c", "1.2")
     assert fields["keyspaces"] == {
@@ -88,13 +88,13 @@ def test_hello_tells_who_this_is_and_what_it_serves() -> None:
 
 
 @pytest.mark.parametrize("version", [None, 2, "1"])
-def test_hello_of_another_version_is_refused(version: object) -> None:
+def test_hello_of_another_version_is_rejected(version: object) -> None:
     refused = asked(node("ap"), "hello", **({} if version is None else {"v": version}))
     assert refused.error is not None
     assert refused.error.code == "bad_request"
 
 
-def test_topology_tells_links_as_they_are() -> None:
+def test_topology_reports_current_link_states() -> None:
     machine = node("ap")
     tick = Tick(1.0, 1000)
     tick.links = [(NodeIndex(1), True)]
@@ -105,7 +105,7 @@ def test_topology_tells_links_as_they_are() -> None:
     assert len(document["owners"]) == 4
 
 
-def test_stats_are_ints_of_engine_modes_and_node() -> None:
+def test_stats_are_integers_from_engine_modes_and_node() -> None:
     stats: Any = (asked(node("ap", "primary"), "stats").fields or {})["stats"]
     assert all(type(value) is int for value in stats.values())
     expected = {
@@ -138,7 +138,7 @@ def test_frames_go_to_the_mode_of_their_kind_and_others_are_counted() -> None:
     assert machine.metrics.peer_protocol_errors_total == 5
 
 
-def test_a_frame_ends_a_peers_silence() -> None:
+def test_frame_from_a_peer_clears_its_silent_state() -> None:
     machine = node("ap")
     machine.links.set(NodeIndex(1), True)
     machine.links.sent(NodeIndex(1), 0.0)
@@ -150,7 +150,7 @@ def test_a_frame_ends_a_peers_silence() -> None:
 
 
 @pytest.mark.parametrize("names", [("ap",), ("ap", "primary")])
-def test_a_stopping_node_refuses_each_call_once_and_answers_about_itself(names: tuple[str, ...]) -> None:
+def test_stopping_node_rejects_each_call_once_but_answers_node_requests(names: tuple[str, ...]) -> None:
     machine = node(*names)
     machine.stopping = True
     tick = Tick(1.0, 1000)
@@ -166,7 +166,7 @@ def test_a_stopping_node_refuses_each_call_once_and_answers_about_itself(names: 
 
 
 @pytest.mark.parametrize("op", ["admin.partition", "admin.fault", "admin.faults", "admin.heal"])
-def test_faults_are_left_to_the_world_even_while_the_node_stops(op: str) -> None:
+def test_fault_requests_are_passed_to_the_driver_even_during_shutdown(op: str) -> None:
     machine = node("ap")
     machine.stopping = True
     tick, out = Tick(1.0, 1000), Effects()
@@ -175,7 +175,7 @@ def test_faults_are_left_to_the_world_even_while_the_node_stops(op: str) -> None
     assert (out.fault_requests, out.replies) == (tick.node_requests, [])
 
 
-def test_every_mode_hears_of_a_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_mode_is_notified_of_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = node("ap", "primary")
     told: list[bool] = []
     for mode in machine.modes.values():

@@ -1,4 +1,4 @@
-"""Names that plug-ins may have imported go on meaning what they meant."""
+"""Old import paths that plug-ins may use keep working."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a fault's text cuts."""
+"""Parsing of network partition specifications."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NAMES = ("n1", "n2", "n3")
         ("n1 -> n2,n3", ["n1n2", "n1n3"]),
     ],
 )
-def test_a_text_cuts_these_ways_and_no_others(text: str, ways: list[str]) -> None:
+def test_spec_blocks_exactly_the_expected_directions(text: str, ways: list[str]) -> None:
     assert ["".join(way) for way in parted_ways(text, NAMES)] == ways
 
 
@@ -33,6 +33,6 @@ def test_a_star_means_all_nodes() -> None:
 @pytest.mark.parametrize(
     "text", ["", "n1 | ", "n9 | n1", "n1,n2,n3", "n1 -> n1", "n1 -> n2 -> n3", "n1,,n2", "n1,n2,n3 | n1"]
 )
-def test_a_text_that_cuts_nothing_is_refused_and_told_how_to_write_one(text: str) -> None:
+def test_spec_that_blocks_nothing_is_rejected_with_a_syntax_hint(text: str) -> None:
     with pytest.raises(ConfigError, match="write sides as"):
         parted_ways(text, NAMES)

@@ -1,4 +1,4 @@
-"""One document an epoch, whatever is lost, doubled, late or forgotten."""
+"""Paxos decides one topology document per epoch despite lost, duplicated or late messages and lost state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def first(nodes: int) -> Document:
 
 
 class Cluster:
-    """Nodes whose messages come in any order, twice, or not at all; ``decided`` has what was learnt, by epoch."""
+    """Nodes whose messages are reordered, duplicated or lost. ``decided`` maps each epoch to its learnt document."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.rng, self.now = Random(seed), 0.0
@@ -84,12 +84,12 @@ def run(cluster: Cluster, outcomes: list[Outcome]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_each_epoch_has_one_document_and_every_change_takes_place(seed: int) -> None:
+def test_each_epoch_has_one_document_and_every_change_is_applied(seed: int) -> None:
     cluster = Cluster(3 + seed % 3, seed)
     rng = cluster.rng
     outcomes = [cluster.ask(0, lambda document: weighed(document, "n0", 2.0))]
     run(cluster, outcomes)
-    # From here on each is known by its own memory, and a minority may lose it.
+    # From now on each member is identified by its voter id, and a minority may lose its Paxos state.
     assert [entry.voter for entry in cluster.decided[2].entries] == [f"v{i}" for i in cluster.nodes]
     cluster.loss = 0.2
     for round_ in range(5):
@@ -108,7 +108,7 @@ def test_each_epoch_has_one_document_and_every_change_takes_place(seed: int) -> 
     assert len(cluster.decided) > 5
 
 
-def test_the_first_change_needs_all_members_and_says_who_did_not_answer() -> None:
+def test_first_change_needs_all_members_and_names_the_unresponsive_ones() -> None:
     cluster = Cluster(3, 1)
     asked: set[int] = set()
     node = cluster.nodes[0]
@@ -122,7 +122,7 @@ def test_the_first_change_needs_all_members_and_says_who_did_not_answer() -> Non
     assert cluster.kept[0].document.epoch == 1
 
 
-def test_a_member_that_the_first_change_gives_up_or_replaces_need_not_agree() -> None:
+def test_member_removed_or_replaced_by_the_first_change_need_not_agree() -> None:
     for change in (
         lambda document: lost(document, "n2"),
         lambda document: joined(document, replace(member("n2"), peer="elsewhere"), "another"),
@@ -145,7 +145,7 @@ def test_any_other_first_change_needs_all_members(nodes: int, change: Callable[[
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_members_that_give_up_each_other_decide_one_document(seed: int) -> None:
+def test_members_that_force_remove_each_other_decide_one_document(seed: int) -> None:
     cluster = Cluster(3, seed)
     cluster.loss = 0.3
     outcomes = [cluster.ask(i, partial(lost, name=f"n{(i + 1) % 3}"), deadline=40) for i in range(3)]

@@ -1,4 +1,4 @@
-"""Periods: whoever keeps to them wakes up with the others, and never twice for one."""
+"""Periodic timers with the same period wake up together, and only once per period."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from random import Random
 from kvbus.core.periods import next_period
 
 
-def test_all_that_ask_within_one_period_are_told_the_same_moment() -> None:
+def test_all_callers_within_a_period_get_the_same_wake_time() -> None:
     assert {next_period(now, 0.5) for now in (9.8, 10.0, 10.2)} == {10.5}
 
 
-def test_the_next_period_always_begins_later_however_floats_are_rounded() -> None:
+def test_next_period_starts_later_despite_float_rounding() -> None:
     random, now = Random(1), 0.0
     for _ in range(10_000):
         following = next_period(now, 0.1)

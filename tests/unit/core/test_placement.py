@@ -1,6 +1,6 @@
-"""Placement: legal tables, bounded load or a proven optimum, and no move that nobody asked for.
+"""Placement: tables are legal, load is bounded or provably optimal, and no replica moves unnecessarily.
 
-What is possible is decided here by a maximum flow over the legal tables, never by the code under test.
+A maximum flow over the legal tables decides which placements are possible, independently of the code under test.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def moves(before: Table, after: Table) -> Counter[str]:
 def check_addition(
     before: Table, after: Table, members: Sequence[PlacedNode], newcomer: PlacedNode, replicas: Replicas
 ) -> int:
-    """Assert that replicas move to the newcomer alone, at most 1.2 times what its fair share asks for."""
+    """Assert that replicas move only to the new node, and that it receives at most 1.2 times its fair share."""
     moved = moves(before, after)
     assert list(moved) in ([], [newcomer.name])
     minimum = 0
@@ -84,7 +84,7 @@ def check_addition(
 
 
 def check_removal(before: Table, after: Table, members: Sequence[PlacedNode], gone: str, replicas: Replicas) -> int:
-    """Assert that only the replicas of the node that went have moved."""
+    """Assert that only the replicas of the removed node have moved."""
     kept = [tuple(name for name in names if name != gone) for names in before]
     assert all(name in new for names, new in zip(kept, after, strict=True) for name in names)
     return check_load(after, members, replicas, kept)
@@ -93,7 +93,7 @@ def check_removal(before: Table, after: Table, members: Sequence[PlacedNode], go
 @pytest.mark.parametrize("count", SIZES)
 @pytest.mark.parametrize("weights", [(1.0,), MIXED], ids=["equal", "mixed"])
 @pytest.mark.parametrize("racks", [1, 3, 5])
-def test_load_keeps_its_bound_cold_and_after_one_more_and_one_less(
+def test_load_meets_its_bound_initially_and_after_adding_or_removing_a_node(
     count: int, weights: Sequence[float], racks: int
 ) -> None:
     partitions = 1024 if count == 100 else 256 if count > 30 else 64
@@ -113,7 +113,7 @@ def test_load_keeps_its_bound_cold_and_after_one_more_and_one_less(
 
 @pytest.mark.parametrize("sizes", [(1, 5, 5), (5, 4, 3), (5, 4, 3, 1), (9, 1, 1, 1), (2, 8), (1, 9, 9)])
 @pytest.mark.parametrize("replicas", [2, 3, 4])
-def test_unequal_racks_cost_no_more_load_than_they_must(sizes: Sequence[int], replicas: int) -> None:
+def test_unequal_racks_add_no_avoidable_load(sizes: Sequence[int], replicas: int) -> None:
     members = [PlacedNode(name=f"n{rack}-{i}", rack=f"r{rack}") for rack, size in enumerate(sizes) for i in range(size)]
     table = place(None, members, partitions=64, replicas=replicas)
     check_rules(table, members, replicas)
@@ -124,14 +124,14 @@ def test_unequal_racks_cost_no_more_load_than_they_must(sizes: Sequence[int], re
         assert sum(name in names for names in table) <= bound.bound <= usual_bound(ruled[name]) + 1
 
 
-def test_proof_is_asked_for_where_racks_do_not_permit_the_usual_bound() -> None:
+def test_proof_is_required_where_racks_prevent_the_usual_bound() -> None:
     members = [PlacedNode(name=f"n{i}", rack=f"r{min(i, 2)}") for i in range(9)]
     assert check_load(place(None, members, partitions=64, replicas=3), members, 3) == 2
 
 
 @pytest.mark.parametrize("count", [6, 10, 24])
 @pytest.mark.parametrize("racks", [1, 3])
-def test_each_data_centre_gets_the_number_asked_for(count: int, racks: int) -> None:
+def test_each_data_centre_gets_its_requested_replica_count(count: int, racks: int) -> None:
     members = cluster(count, racks, MIXED, dcs=2)
     replicas = {"dc1": 3, "dc2": 2}
     table = place(None, members, partitions=128, replicas=replicas)
@@ -182,7 +182,7 @@ def test_thirty_random_changes_keep_every_bound(
         check_rules(table, members, replicas)
 
 
-def test_same_members_again_mend_what_a_removal_had_to_leave() -> None:
+def test_placing_the_same_members_again_fixes_imbalance_left_by_a_removal() -> None:
     members = cluster(6, 1, (1.0, 2.0, 0.5))
     before = place(None, members[:5], partitions=64, replicas=3)
     before = place(before, members, partitions=64, replicas=3)
@@ -215,7 +215,7 @@ def test_unchanged_cluster_keeps_its_table() -> None:
     assert place(table, members, partitions=64, replicas=3) == table
 
 
-def test_new_racks_and_numbers_of_replicas_are_obeyed() -> None:
+def test_changed_racks_and_replication_factors_are_respected() -> None:
     members = cluster(9)
     table = place(None, members, partitions=64, replicas=3)
     racked = cluster(9, 3)
@@ -244,7 +244,7 @@ def test_fewer_members_than_replicas_hold_everything() -> None:
 
 
 def test_table_depends_on_nothing_but_its_arguments() -> None:
-    """The order of members is shuffled here; the digest holds in every process, whatever its hash seed."""
+    """The test shuffles the members. The digest is the same in every process, regardless of the hash seed."""
     members = cluster(7, 3, MIXED)
     table = place(None, members, partitions=64, replicas=3)
     random.Random(5).shuffle(members)
@@ -265,14 +265,14 @@ def test_table_depends_on_nothing_but_its_arguments() -> None:
         ([PlacedNode(name="a")], 64, {"dc2": 3}, "name a data centre in replicas that has members"),
     ],
 )
-def test_impossible_settings_are_refused_with_the_mend(
+def test_impossible_settings_are_rejected_with_the_fix(
     members: list[PlacedNode], partitions: int, replicas: Replicas, fix: str
 ) -> None:
     with pytest.raises(ValueError, match=fix):
         place(None, members, partitions=partitions, replicas=replicas)
 
 
-def test_table_of_other_partitions_is_refused() -> None:
+def test_table_with_another_partition_count_is_rejected() -> None:
     table = place(None, cluster(3), partitions=32, replicas=3)
     with pytest.raises(ValueError, match="32 partitions, not 64"):
         place(table, cluster(3), partitions=64, replicas=3)
@@ -298,7 +298,7 @@ def test_any_small_cluster_keeps_every_rule(
     if rest:
         narrower = place(table, rest, partitions=partitions, replicas=replicas)
         check_rules(narrower, rest, replicas)
-        # A table names who holds something: without any trace of who went, idle members look like newcomers.
+        # A table names only nodes that hold replicas. If the removed node held none, idle members look like new nodes.
         if any(gone.name in names for names in table):
             check_removal(table, narrower, rest, gone.name, replicas)
         again = place(narrower, members, partitions=partitions, replicas=replicas)

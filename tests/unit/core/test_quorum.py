@@ -1,4 +1,4 @@
-"""Quorum arithmetic: clauses over masks, levels over data centres, refusals."""
+"""Quorum arithmetic: clauses over node masks, consistency levels across data centres, and rejections."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_an_unknown_level_and_a_level_beside_numbers_are_bad_requests() -> None:
             resolved(**asked)
 
 
-def test_a_number_is_a_demand_and_a_default_a_target() -> None:
+def test_explicit_quorum_is_strict_and_the_default_is_best_effort() -> None:
     assert resolved() == Requirement(((63, 2),), False)
     assert resolved(defaults_demanded=True) == Requirement(((63, 2),), True)
     assert resolved(asked=1) == Requirement(((63, 1),), True)
@@ -87,7 +87,9 @@ def test_a_local_level_needs_a_replica_in_the_local_data_centre() -> None:
      ({"asked": 2}, 3, None), ({"level": "each_quorum"}, 0b001011, {"required": 2, "alive": 1}),
      ({"level": "each_quorum"}, 0b011011, None), ({"asked": 7}, 63, {"required": 7, "alive": 6})],
 )  # fmt: skip
-def test_only_what_cannot_be_met_is_refused(asked: dict[str, Any], alive: int, details: dict[str, int] | None) -> None:
+def test_only_unsatisfiable_quorums_are_rejected(
+    asked: dict[str, Any], alive: int, details: dict[str, int] | None
+) -> None:
     refused = resolved(**asked).refusal(alive)
     assert (refused.details if refused else None) == details
     assert refused is None or refused.definite

@@ -23,12 +23,12 @@ RING_SIZE = 1 << 128
         ("ledger", b"\xff\x00", 0xC0FD474859F68C51, 48),
     ],
 )
-def test_key_hash_meets_the_vectors_of_the_protocol(keyspace: str, key: bytes, word: int, partition: int) -> None:
+def test_key_hash_matches_the_protocol_test_vectors(keyspace: str, key: bytes, word: int, partition: int) -> None:
     assert key_hash(keyspace, key) == word
     assert partition_of(word, partition_shift(64)) == partition
 
 
-def test_shift_leaves_as_many_bits_as_number_the_partitions() -> None:
+def test_shift_leaves_exactly_the_partition_number_bits() -> None:
     for bits in range(17):
         shift = partition_shift(1 << bits)
         assert partition_of((1 << 64) - 1, shift) == (1 << bits) - 1
@@ -36,7 +36,7 @@ def test_shift_leaves_as_many_bits_as_number_the_partitions() -> None:
 
 
 @pytest.mark.parametrize("partitions", [-64, 0, 3, 63, 96, 131_072])
-def test_partition_count_that_is_no_power_of_two_is_refused_with_the_mend(partitions: int) -> None:
+def test_partition_count_must_be_a_power_of_two_and_the_error_names_the_fix(partitions: int) -> None:
     with pytest.raises(ValueError, match="take a power of two from 1 to 65536"):
         partition_shift(partitions)
 
@@ -63,7 +63,7 @@ def test_fewer_tokens_are_a_prefix_of_more() -> None:
     assert all(0 <= token < RING_SIZE for token in tokens)
 
 
-def test_walk_meets_each_server_once_in_token_order() -> None:
+def test_walk_visits_each_server_once_in_token_order() -> None:
     weights = {"n1": 1.0, "n2": 2.0, "n3": 0.5}
     counts = {"n1": 32, "n2": 64, "n3": 16}
     ring = Ring(weights)
@@ -76,7 +76,7 @@ def test_walk_meets_each_server_once_in_token_order() -> None:
             assert ring.distance(position, name) == min(gap for gap, owner in clockwise if owner == name)
 
 
-def test_walk_meets_heavy_servers_first_more_often() -> None:
+def test_walk_visits_heavier_servers_first_more_often() -> None:
     ring = Ring({"heavy": 4.0, "light": 1.0})
     firsts = [next(ring.walk(partition_position(Partition(index), 1024))) for index in range(1024)]
     assert 0.7 < firsts.count("heavy") / 1024 < 0.9
@@ -89,7 +89,7 @@ def test_walk_does_not_depend_on_the_order_of_servers() -> None:
         assert list(forward.walk(position)) == list(backward.walk(position))
 
 
-def test_newcomer_takes_first_places_only_for_itself() -> None:
+def test_new_server_changes_first_positions_only_to_itself() -> None:
     before = Ring(dict.fromkeys((f"n{index}" for index in range(9)), 1.0))
     after = Ring(dict.fromkeys((f"n{index}" for index in range(10)), 1.0))
     for position in range(0, RING_SIZE, RING_SIZE // 64):
@@ -97,5 +97,5 @@ def test_newcomer_takes_first_places_only_for_itself() -> None:
         assert new in (old, ["n9"])
 
 
-def test_empty_ring_yields_nobody() -> None:
+def test_empty_ring_yields_no_servers() -> None:
     assert list(Ring({}).walk(7)) == []

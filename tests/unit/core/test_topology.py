@@ -1,4 +1,4 @@
-"""The topology document and the look-up tables made from it."""
+"""The topology document and the lookup tables derived from it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def members(count: int, dcs: int = 1) -> list[Member]:
     ]
 
 
-def test_short_ids_are_the_order_of_names_whatever_the_configuration_says() -> None:
+def test_short_ids_follow_name_order_regardless_of_configuration_order() -> None:
     shuffled = members(5)
     Random(1).shuffle(shuffled)
     one, other = (Topology.first(members=m, partitions=64, replicas=3) for m in (members(5), shuffled))
@@ -52,12 +52,12 @@ def test_data_centres_split_a_replica_set() -> None:
         assert group.dc_masks["dc1"] | group.dc_masks["dc2"] == group.mask
 
 
-def test_names_are_told_by_short_id() -> None:
+def test_names_are_looked_up_by_short_id() -> None:
     topology = Topology.first(members=members(5), partitions=16, replicas=3)
     assert topology.names(0b10110) == ["n1", "n2", "n4"]
 
 
-def test_the_document_says_who_owns_what_and_how_it_is() -> None:
+def test_document_reports_ownership_and_member_state() -> None:
     topology = Topology.first(members=members(2), partitions=4, replicas=1)
     verdicts = {NodeIndex(0): Verdict("up", ()), NodeIndex(1): Verdict("suspect", (NodeIndex(0),))}
     document = topology.document({NodeIndex(0): "up"}, verdicts, {"n0": "id0"})
@@ -79,7 +79,7 @@ def test_the_document_says_who_owns_what_and_how_it_is() -> None:
     assert document["owners"] == [list(owners) for owners in topology.owners]
 
 
-def test_the_document_says_who_is_leaving_until_it_has_left() -> None:
+def test_document_reports_a_member_as_leaving_until_it_has_left() -> None:
     topology = Topology.first(members=members(4), partitions=4, replicas=3)
     verdicts = {NodeIndex(i): Verdict("up", ()) for i in range(4)}
 
@@ -95,7 +95,7 @@ def test_the_document_says_who_is_leaving_until_it_has_left() -> None:
 
 
 @pytest.mark.parametrize("listen", ["tcp://0.0.0.0:7400", "tcp://[::]:7400", "tcp://*:7400"])
-def test_an_address_at_which_one_can_only_listen_is_told_to_nobody(listen: str) -> None:
+def test_wildcard_listen_address_is_never_advertised(listen: str) -> None:
     topology = Topology.first(
         members=[Member(name="n1", client=listen, peer=listen, gossip=listen)], partitions=1, replicas=1
     )
@@ -104,7 +104,7 @@ def test_an_address_at_which_one_can_only_listen_is_told_to_nobody(listen: str) 
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_located_operations_lie_with_their_replicas_and_keep_their_order(count: int) -> None:
+def test_located_operations_are_grouped_by_replica_set_and_keep_their_order(count: int) -> None:
     topology = Topology.first(members=members(count), partitions=16, replicas=3)
     keyspace = Keyspace(name="default")
     columns = RequestColumns("get", "default", DEFAULT_OPTIONS)
@@ -122,7 +122,7 @@ def test_located_operations_lie_with_their_replicas_and_keep_their_order(count: 
             assert part.replicas.nodes == tuple(sorted(topology.owners[partition]))
 
 
-def test_a_taker_ends_moves_and_begins_others_in_one_document() -> None:
+def test_target_finishes_moves_and_starts_others_in_one_document() -> None:
     founders = members(3)
     document = Topology.first(members=founders, partitions=16, replicas=3).state
     document = joined(document, Member(name="n3", client="c3", peer="p3", gossip="g3"), "")

@@ -1,4 +1,4 @@
-"""Members come, go and weigh more: what the next topology document says."""
+"""The topology documents that result from joins, departures and weight changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def first(nodes: int, partitions: int = 64) -> Document:
 
 
 def carried_out(document: Document) -> Document:
-    """Have all takers take over what is theirs, two partitions at a time."""
+    """Let all target nodes take over their partitions, two at a time."""
     while moving(document):
         before = document
         for node in document.living():
@@ -45,7 +45,7 @@ def copies(document: Document) -> Counter[str]:
 
 
 def is_fair(count: int, share: float) -> bool:
-    """Say whether a node has its share but for a tenth, in whole copies."""
+    """Return whether a node is within 10% of its fair share, rounded to whole replicas."""
     return floor(0.9 * share) <= count <= ceil(1.1 * share)
 
 
@@ -53,19 +53,19 @@ def moved(before: Document, after: Document) -> int:
     return sum(len(set(new) - set(old)) for old, new in zip(before.owners, after.owners, strict=True))
 
 
-def test_who_joins_owns_nothing_until_it_has_copied_and_then_gets_its_share_and_little_else_moves() -> None:
+def test_new_member_owns_its_share_only_after_copying_and_little_else_moves() -> None:
     before = first(3)
     after = joined(before, member("n4"), "v4")
     assert after.epoch == before.epoch + 1
     assert (after.owners, after.moves) == (before.owners, {})
     after = carried_out(after)
     assert set(after.owners) == set(after.goal)
-    # A fair share is 48 of 192 copies.
+    # A fair share is 48 of 192 replicas.
     assert moved(before, after) <= 48 * 1.1
     assert all(is_fair(count, 48) for count in copies(after).values()), copies(after)
 
 
-def test_who_leaves_owns_until_others_have_copied_and_is_gone_only_when_nobody_needs_it() -> None:
+def test_leaving_member_stays_an_owner_until_its_data_are_copied() -> None:
     before = first(4)
     after = leaving(before, "n4")
     assert after.owners == before.owners
@@ -84,7 +84,7 @@ def test_a_member_of_twice_the_weight_gets_twice_the_share() -> None:
     assert all(is_fair(found[f"n{i}"], share) for i in range(2, 7)), found
 
 
-def test_of_one_partition_one_replica_moves_at_a_time() -> None:
+def test_only_one_replica_of_a_partition_moves_at_a_time() -> None:
     document = joined(joined(first(3), member("n4"), "v4"), member("n5"), "v5")
     n5 = NodeIndex(4)
     both = next(each for each in wanted(document, N4) if each in wanted(document, n5))
@@ -96,7 +96,7 @@ def test_of_one_partition_one_replica_moves_at_a_time() -> None:
     assert taken(document, n5, [both]).moves[both].taker == n5
 
 
-def test_nobody_takes_what_is_not_to_be_its_own_or_ends_another_ones_move() -> None:
+def test_node_cannot_take_over_or_finish_another_nodes_move() -> None:
     document = joined(first(3), member("n4"), "v4")
     foreign = next(each for each in range(64) if each not in wanted(document, N4))
     assert taken(document, N4, [foreign]) is document
@@ -105,7 +105,7 @@ def test_nobody_takes_what_is_not_to_be_its_own_or_ends_another_ones_move() -> N
     assert finished(document, NodeIndex(0), [mine]) is document
 
 
-def test_replicas_of_a_lost_member_begin_without_a_giver_and_no_older_request_counts() -> None:
+def test_force_removed_replicas_have_no_source_and_older_requests_do_not_count() -> None:
     before = first(4)
     after = lost(before, "n4")
     assert after.living() == [0, 1, 2]
@@ -116,7 +116,7 @@ def test_replicas_of_a_lost_member_begin_without_a_giver_and_no_older_request_co
     assert lost(after, "n4") is after
 
 
-def test_a_member_lost_of_three_leaves_two_copies_at_once() -> None:
+def test_force_removing_one_of_three_members_leaves_two_replicas_at_once() -> None:
     after = lost(first(3), "n2")
     assert {len(row) for row in after.owners} == {2}
     assert after.least == after.epoch
@@ -131,13 +131,13 @@ def test_a_member_that_comes_back_at_another_address_moves_nothing() -> None:
     assert joined(after, after.entries[1].member, "v2") is after
 
 
-def test_a_name_that_was_given_up_gets_another_id() -> None:
+def test_reused_name_of_a_force_removed_member_gets_a_new_id() -> None:
     after = joined(lost(first(4), "n4"), member("n4"), "new")
     assert after.living() == [0, 1, 2, 4]
     assert after.named("n4") == 4
 
 
-def test_what_cannot_be_is_refused_with_its_fix() -> None:
+def test_invalid_change_is_rejected_with_the_fix() -> None:
     document = first(3)
     with pytest.raises(BadRequest, match=r"no member is called 'n9'; there are: n1, n2, n3"):
         leaving(document, "n9")

@@ -1,4 +1,4 @@
-"""The topology document as bytes and in its file, and whose votes decide the next one."""
+"""The encoding and the file of the topology document, and the votes that decide the next document."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def member(name: str) -> Member:
 
 
 def known(nodes: int) -> Document:
-    """Return a document that names every member's memory: ``v0``, ``v1`` and so on."""
+    """Return a document that records every member's voter id: ``v0``, ``v1`` and so on."""
     members = [member(f"n{i}") for i in range(nodes)]
     document = Topology.first(members=members, partitions=8, replicas=3, raft_groups=4).state
     for i, each in enumerate(members):
@@ -31,14 +31,14 @@ def known(nodes: int) -> Document:
     return document
 
 
-def test_a_document_with_members_that_came_and_went_is_the_same_after_encoding() -> None:
+def test_document_round_trips_after_joins_and_departures() -> None:
     document = joined(lost(known(4), "n2"), member("n9"), "v9")
     document = taken(document, NodeIndex(4), wanted(document, NodeIndex(4))[:2])
     assert document.moves
     assert decode_document(document.encode()) == document
 
 
-def test_a_damaged_document_is_refused_and_a_later_format_says_to_upgrade() -> None:
+def test_a_corrupt_document_is_rejected_and_a_later_format_says_to_upgrade() -> None:
     data = known(3).encode()
     with pytest.raises(ValueError, match="the check fails"):
         decode_document(data.replace(b'"n1"', b'"n7"', 1))
@@ -54,14 +54,14 @@ def test_a_damaged_document_is_refused_and_a_later_format_says_to_upgrade() -> N
     [
         ({0: "v0", 1: "v1"}, True),
         ({0: "v0"}, False),
-        # One that has lost its votes may have given them to another document.
+        # A member that has lost its Paxos state may already have voted for another document.
         ({0: "v0", 1: "new"}, False),
         ({0: "v0", 1: "new", 2: "newer"}, True),
         ({0: "v0", 1: "v1", 2: "new"}, True),
         ({0: "v0", 9: "v9"}, False),
     ],
 )
-def test_votes_of_a_new_memory_count_only_where_all_voters_gave_theirs(
+def test_votes_from_a_new_voter_id_count_only_if_all_voters_have_voted(
     answers: dict[int, str], is_decided: bool
 ) -> None:
     assert known(3).is_decided_by({NodeIndex(node): voter for node, voter in answers.items()}, None) is is_decided
@@ -73,7 +73,7 @@ def test_the_first_change_needs_all_members() -> None:
     assert first.is_decided_by({NodeIndex(0): "a", NodeIndex(1): "b", NodeIndex(2): "c"}, None)
 
 
-def test_a_restart_keeps_the_votes_and_a_copy_of_the_directory_votes_under_another_name() -> None:
+def test_restart_keeps_the_votes_and_a_copied_directory_gets_a_new_voter_id() -> None:
     disk, mint = MemoryDisk(), partial(next, iter(["first", "second"]))
     document = known(3)
     kept = Kept(document=document, voter="v0", promised=(3, 1), accepted=(2, 0), value=document.next())
@@ -82,11 +82,11 @@ def test_a_restart_keeps_the_votes_and_a_copy_of_the_directory_votes_under_anoth
     assert again.read() == document
     assert again.start(document, is_copy=False) == kept
     assert again.start(document, is_copy=True) == Kept(document=document, voter="first")
-    # Votes on what is decided by now are of no use.
+    # Votes for an epoch that is already decided are obsolete.
     assert again.start(document.next(), is_copy=False) == Kept(document=document.next(), voter="v0")
 
 
-def test_a_damaged_file_is_refused_and_names_the_fix() -> None:
+def test_a_corrupt_file_is_rejected_and_names_the_fix() -> None:
     disk = MemoryDisk()
     TopologyFile(disk, "data").save(Kept(document=known(3), voter="v0"))
     disk.replace("topology.json", disk.read("topology.json").replace(b'"n1"', b'"n7"', 1))
@@ -94,7 +94,7 @@ def test_a_damaged_file_is_refused_and_names_the_fix() -> None:
         TopologyFile(disk, "data").read()
 
 
-def test_epoch_1_follows_from_the_configuration_whatever_votes_there_are() -> None:
+def test_epoch_1_follows_from_the_configuration_regardless_of_votes() -> None:
     disk = MemoryDisk()
     first = replace(known(3), epoch=FIRST_EPOCH)
     TopologyFile(disk, "data").save(Kept(document=first, voter="v0"))

@@ -1,4 +1,4 @@
-"""Receipts of increments are remembered for an hour and more."""
+"""Receipts of increments are retained for at least an hour."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HEAD = Keyspace(name="default", mode="cp").engine_head(3)
 
 
 class Records(dict[bytes, bytes]):
-    """What a group has applied."""
+    """The applied state of a Raft group."""
 
     def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]

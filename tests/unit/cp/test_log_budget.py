@@ -1,4 +1,4 @@
-"""A node's Raft logs share one budget of memory, however many groups there are and whoever is away."""
+"""A node's Raft logs share one memory budget, regardless of the number of groups and of unavailable members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.workers import NO_WORKER
 
 
 def logs_of(sizes: list[int], *, applied: int) -> list[GroupLog]:
-    """Return one log for each size, of 100 entries that are so long, ``applied`` of them applied."""
+    """Return one log per size, each with 100 entries of that size, of which ``applied`` are applied."""
     engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
     logs = [GroupLog(engine.raft_log, group, 1) for group in range(len(sizes))]
     for group, (log, size) in enumerate(zip(logs, sizes, strict=True)):
@@ -23,7 +23,7 @@ def logs_of(sizes: list[int], *, applied: int) -> list[GroupLog]:
     return logs
 
 
-def test_the_largest_logs_lose_their_older_halves_until_all_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_logs_drop_their_older_halves_until_all_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 500_000)
     logs = logs_of([1000, 5000, 2000, 100], applied=100)
     keep_within_budget(logs)
@@ -33,7 +33,7 @@ def test_the_largest_logs_lose_their_older_halves_until_all_fit(monkeypatch: pyt
     assert [log.first for log in logs] == [1, 51, 51, 1]
 
 
-def test_entries_that_are_not_applied_stay_whatever_their_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unapplied_entries_are_kept_regardless_of_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 1000)
     logs = logs_of([1000, 2000], applied=3)
     for _ in range(9):

@@ -1,4 +1,4 @@
-"""Puts of CP keyspaces wait for more only under load, and never for long."""
+"""Puts in CP keyspaces are delayed for batching only under load, and only briefly."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def taken(gathering: Gathering, under_way: int, now: float) -> list[list[bytes]]
     return [columns.keys for columns in gathering.take(under_way, now)]
 
 
-def test_beside_few_nothing_waits() -> None:
+def test_puts_are_not_delayed_under_low_load() -> None:
     gathering = Gathering()
     gathering.add(puts(b"a"), 1.0)
     assert taken(gathering, 31, 1.0) == [[b"a"]]
     assert taken(gathering, 0, 2.0) == []
 
 
-def test_beside_many_they_wait_ten_milliseconds_from_the_first_and_keep_their_order_and_options() -> None:
+def test_puts_under_load_wait_ten_milliseconds_and_keep_order_and_options() -> None:
     gathering = Gathering()
     gathering.add(puts(b"b"), 1.0)
     gathering.add(puts(b"c", options=Options(ttl_ms=5)), 1.005)
@@ -33,7 +33,7 @@ def test_beside_many_they_wait_ten_milliseconds_from_the_first_and_keep_their_or
     assert gathering.since == 1.0
 
 
-def test_they_go_when_they_far_outnumber_those_under_way() -> None:
+def test_puts_are_released_when_they_far_outnumber_those_in_flight() -> None:
     gathering = Gathering()
     gathering.add(puts(*[b"k"] * 100), 1.0)
     assert taken(gathering, 41, 1.0) == []

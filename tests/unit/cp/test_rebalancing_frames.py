@@ -1,4 +1,4 @@
-"""What nodes say while a Raft replica is carried from one to the other."""
+"""The frames that nodes exchange while a Raft replica moves between them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, MORE, Ask, Entries, read_as
 TOLD = Entries(7, 9, 3, 2, FINAL | MORE, [3, 3], [b"", b"entry"])
 
 
-def test_both_frames_come_as_they_were_sent() -> None:
+def test_both_frames_round_trip() -> None:
     asked = Ask(last=7, last_term=3, applied=5, snapshot=0, parts=2)
     assert read_ask(asked.encode()) == asked
     assert read_entries(TOLD.encode()) == TOLD
 
 
 @given(st.binary(max_size=80))
-def test_any_bytes_are_entries_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_entries_or_are_rejected(data: bytes) -> None:
     with contextlib.suppress(PeerProtocolError):
         assert len(read_entries(data).entries) == len(read_entries(data).terms)
     if len(data) != 36:
@@ -29,7 +29,7 @@ def test_any_bytes_are_entries_or_refused(data: bytes) -> None:
             read_ask(data)
 
 
-def test_no_cut_or_longer_frame_is_taken() -> None:
+def test_truncated_or_padded_frame_is_rejected() -> None:
     data = TOLD.encode()
     for broken in [*(data[:size] for size in range(1, len(data))), data + b"\0"]:
         with pytest.raises(PeerProtocolError):

@@ -1,4 +1,4 @@
-"""What a node removes of a replica that has moved away is looked at once."""
+"""The source node scans the data of a moved replica only once while removing it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvbus_storage import EngineOptions, open_engine
 GROUP = 4
 
 
-def test_what_is_left_over_is_removed_in_turns_that_never_begin_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch: pytest.MonkeyPatch) -> None:
     topology = Topology.first(
         members=[Member(name="n1", client="n1", peer="n1", gossip="n1")], partitions=8, replicas=1
     )

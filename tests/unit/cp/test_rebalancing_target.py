@@ -1,4 +1,4 @@
-"""A Raft replica that is carried to another node goes on there with its term, its vote and its log."""
+"""A Raft replica that moves to another node keeps its term, its vote and its log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GROUP, PLACE = 4, 3
 
 
 class Desk:
-    """A taker of one group's replica; what it is sent is durable before it looks again."""
+    """The target node for one group's replica. Received data become durable before the next poll."""
 
     def __init__(self) -> None:
         members = [Member(name=name, client=name, peer=name, gossip=name) for name in ("n1", "n2")]
@@ -47,7 +47,7 @@ class Desk:
         return GroupLog(self.engine.raft_log, GROUP, 2, PLACE)
 
 
-def test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote() -> None:
+def test_moved_replica_participates_once_complete_and_keeps_its_vote() -> None:
     desk = Desk()
     desk.take(Entries(0, 1, 5, 2, FINAL | MORE, [4], [b""]))
     assert desk.look() == []
@@ -58,14 +58,14 @@ def test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_v
     assert (log.term, log.vote, log.last, log.applied, log.learner) == (5, 2, 2, 2, 0)
 
 
-def test_a_replica_whose_giver_had_forgotten_its_votes_begins_as_a_learner() -> None:
+def test_replica_starts_as_a_learner_if_its_source_had_lost_its_votes() -> None:
     desk = Desk()
     desk.take(Entries(0, 0, 0, 0, FINAL | FORGETFUL, [], []))
     assert desk.look() == [GROUP]
     assert desk.restarted().learner > 0
 
 
-def test_a_copy_in_advance_does_not_take_the_place_that_its_giver_has_left_to_another_node() -> None:
+def test_advance_copy_does_not_take_over_a_slot_that_went_to_another_node() -> None:
     desk = Desk()
     copy = desk.taking.copies[GROUP] = Copy(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
     desk.look()

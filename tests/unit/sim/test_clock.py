@@ -8,7 +8,7 @@ from kvbus.sim.clock import WALL_EPOCH_MS, NodeClock
 from kvbus.sim.timeline import Timeline
 
 
-def test_clocks_start_where_they_are_told_and_the_wall_clock_is_right() -> None:
+def test_clocks_start_at_the_configured_time_with_a_correct_wall_clock() -> None:
     timeline = Timeline()
     clock = NodeClock(timeline, begins_at=500.0)
     timeline.run(2.0)
@@ -16,7 +16,7 @@ def test_clocks_start_where_they_are_told_and_the_wall_clock_is_right() -> None:
     assert clock.wall_ms() == WALL_EPOCH_MS + 2000
 
 
-def test_a_fast_clock_shows_more_and_never_jumps_when_its_rate_changes() -> None:
+def test_fast_clock_runs_ahead_and_does_not_jump_when_its_rate_changes() -> None:
     timeline = Timeline()
     clock = NodeClock(timeline)
     timeline.run(1.0)
@@ -30,7 +30,7 @@ def test_a_fast_clock_shows_more_and_never_jumps_when_its_rate_changes() -> None
 
 
 @pytest.mark.parametrize("rate", [0.5, 1.0, 3.0])
-def test_the_instant_of_a_time_is_when_the_clock_shows_it(rate: float) -> None:
+def test_local_time_converts_to_the_instant_when_the_clock_shows_it(rate: float) -> None:
     timeline = Timeline()
     clock = NodeClock(timeline, begins_at=7.0)
     clock.run_at(rate)

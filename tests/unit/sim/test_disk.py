@@ -1,4 +1,4 @@
-"""The crash-clone disk: what a power cut, and what only the end of a process, may leave."""
+"""The simulated disk: the states that a power cut or a process kill may leave."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def disk_with(synced: bytes, unsynced: bytes) -> MemoryDisk:
     return disk
 
 
-def test_images_hold_what_was_synced_and_every_torn_length_of_the_rest() -> None:
+def test_images_hold_synced_data_and_every_torn_length_of_the_rest() -> None:
     images = [image.read("log") for image in disk_with(b"safe", b"abc").images()]
     assert {b"safe", b"safea", b"safeab", b"safeabc", b"safe\0\0\0"} == set(images)
     assert len(images) == len(set(images))
@@ -43,7 +43,7 @@ def test_every_random_crash_keeps_the_synced_bytes() -> None:
     assert len(left) > 10
 
 
-def test_the_end_of_a_process_loses_nothing_but_makes_nothing_safe() -> None:
+def test_process_kill_loses_nothing_but_makes_nothing_durable() -> None:
     left = disk_with(b"safe", b"abc").kill()
     assert left.read("log") == b"safeabc"
     assert b"safe" in {image.read("log") for image in left.images()}
@@ -56,8 +56,8 @@ def engine_on(disk: MemoryDisk) -> MemoryEngine:
 
 
 @pytest.mark.parametrize("step", range(1, 10))
-def test_every_image_of_every_step_of_a_start_and_two_commits_recovers_what_was_durable(step: int) -> None:
-    """Cut the power behind the ``step``-th change of the disk; look at all that may be left."""
+def test_every_crash_image_of_a_start_and_two_commits_recovers_durable_data(step: int) -> None:
+    """Cut the power after the ``step``-th disk change, and check every possible disk image."""
     disk = MemoryDisk()
     images: list[tuple[int, MemoryDisk]] = []
     durable = 0
@@ -80,8 +80,8 @@ def test_every_image_of_every_step_of_a_start_and_two_commits_recovers_what_was_
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_a_killed_process_had_not_synced_is_safe_once_the_next_one_has_built_on_it(seed: int) -> None:
-    """Kill between a commit's write and its sync, start again, write, cut the power: the log must be whole."""
+def test_unsynced_data_of_a_killed_process_are_durable_once_built_upon(seed: int) -> None:
+    """The log stays intact after a kill between a write and its fsync, a restart, another write and a power cut."""
     disk = MemoryDisk()
     engine = engine_on(disk)
     engine.apply([b"\0\0\0\1\0\0k"], [b"synced"])

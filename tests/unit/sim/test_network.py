@@ -1,4 +1,4 @@
-"""The simulated network: connections come, are lost in silence or with a goodbye, and carry messages in order."""
+"""The simulated network: connections open, close or drop silently, and deliver messages in order."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from kvbus.sim.timeline import Timeline
 
 
 class Pair:
-    """Ends 0 and 1 and the connection that 0 keeps to 1; ``told`` holds what its near end was told, ``got`` numbers."""
+    """Endpoints 0 and 1, and the connection from 0 to 1.
+
+    ``told`` holds the connection events reported to endpoint 0, and ``got`` holds the numbers that were received.
+    """
 
     def __init__(self, seed: int = 1) -> None:
         self.timeline = Timeline()
@@ -34,7 +37,7 @@ class Pair:
         return [self.network.send(self.connection, forth, arrival(number)) for number in numbers]
 
 
-def test_a_connection_comes_when_both_ends_are_there() -> None:
+def test_connection_opens_when_both_endpoints_exist() -> None:
     pair = Pair()
     assert pair.told == [True]
     pair.send(*range(50))
@@ -42,7 +45,7 @@ def test_a_connection_comes_when_both_ends_are_there() -> None:
     assert pair.got == list(range(50))
 
 
-def test_an_end_that_is_refused_tries_again() -> None:
+def test_rejected_endpoint_reconnects() -> None:
     pair = Pair()
     pair.welcomes = False
     pair.network.vanish(1, says_goodbye=True)
@@ -55,7 +58,7 @@ def test_an_end_that_is_refused_tries_again() -> None:
 
 
 @pytest.mark.parametrize(("says_goodbye", "least", "most"), [(True, 0.0005, 0.01), (False, SILENCE_SECONDS, 2.1)])
-def test_a_killed_process_says_goodbye_and_a_machine_without_power_falls_silent(
+def test_kill_closes_the_connection_and_power_loss_leaves_it_silent(
     says_goodbye: bool, least: float, most: float
 ) -> None:
     pair = Pair()
@@ -65,7 +68,7 @@ def test_a_killed_process_says_goodbye_and_a_machine_without_power_falls_silent(
     assert least <= pair.timeline.now - begun <= most
 
 
-def test_a_cut_one_way_ends_the_connection_after_the_silence_and_loses_what_was_under_way() -> None:
+def test_one_way_partition_times_out_the_connection_and_drops_frames_in_flight() -> None:
     pair = Pair()
     pair.network.cut([(0, 1)])
     assert pair.send(1) == [True]
@@ -77,7 +80,7 @@ def test_a_cut_one_way_ends_the_connection_after_the_silence_and_loses_what_was_
     assert (pair.told, pair.got) == ([True, False, True], [])
 
 
-def test_what_a_short_cut_held_arrives_late_and_in_order_as_tcp_repeats_it() -> None:
+def test_short_partition_delays_messages_in_order_like_tcp() -> None:
     pair = Pair()
     pair.send(1)
     pair.network.cut([(0, 1), (1, 0)])
@@ -92,7 +95,7 @@ def test_what_a_short_cut_held_arrives_late_and_in_order_as_tcp_repeats_it() -> 
     assert (pair.told, pair.got) == ([True], [1, 2, 3, 4])
 
 
-def test_a_cut_holds_on_both_ways_of_the_answer_but_only_loses_its_own_direction() -> None:
+def test_one_way_partition_blocks_only_its_own_direction() -> None:
     pair = Pair()
     pair.network.cut([(0, 1)])
     pair.send(1)
@@ -101,7 +104,7 @@ def test_a_cut_holds_on_both_ways_of_the_answer_but_only_loses_its_own_direction
     assert pair.got == [2]
 
 
-def test_a_pause_longer_than_the_silence_ends_the_connection_and_a_shorter_one_does_not() -> None:
+def test_only_a_pause_longer_than_the_timeout_closes_the_connection() -> None:
     for seconds, told in ((1.0, [True]), (3.0, [True, False])):
         pair = Pair()
         pair.network.pause(1)
@@ -112,7 +115,7 @@ def test_a_pause_longer_than_the_silence_ends_the_connection_and_a_shorter_one_d
         assert pair.told[-1]
 
 
-def test_a_seated_end_shares_the_cuts_of_its_node_and_one_of_its_own_is_never_cut_off() -> None:
+def test_endpoint_is_partitioned_only_with_the_node_that_hosts_it() -> None:
     for seat, arrives in ((5, False), (None, True)):
         pair = Pair()
         pair.network.seat(0, seat)
@@ -132,16 +135,16 @@ def test_a_seated_end_shares_the_cuts_of_its_node_and_one_of_its_own_is_never_cu
     ],
     ids=["loss", "duplicate", "overtake", "delay"],
 )
-def test_rules_are_worse_than_any_tcp(rule: BadLine, seen: Callable[[list[int]], bool]) -> None:
+def test_fault_rules_break_tcp_delivery_guarantees(rule: BadLine, seen: Callable[[list[int]], bool]) -> None:
     pair = Pair()
     pair.network.rule([(0, 1)], rule)
     pair.send(*range(200))
-    # What comes again may do so much later.
+    # A duplicate may arrive much later.
     pair.timeline.run(2.4 if rule.duplicate else 0.4)
     assert seen(pair.got)
 
 
-def test_a_clogged_way_stays_up_and_lets_all_through_in_order_after_the_heal() -> None:
+def test_clogged_link_stays_up_and_delivers_in_order_after_healing() -> None:
     pair = Pair()
     pair.network.rule([(0, 1)], BadLine(clog=True))
     pair.send(*range(20))
@@ -152,7 +155,7 @@ def test_a_clogged_way_stays_up_and_lets_all_through_in_order_after_the_heal() -
     assert pair.got == list(range(20))
 
 
-def test_nothing_arrives_on_a_connection_that_was_given_up() -> None:
+def test_nothing_arrives_on_an_abandoned_connection() -> None:
     pair = Pair()
     pair.send(1)
     pair.network.disconnect(pair.connection)

@@ -1,7 +1,7 @@
-"""Random work on a log-structured engine, beside plain dicts that say what each LSN must show.
+"""A random workload for the LSM engine, with plain dicts as the model of the state at each LSN.
 
-The limits are as small as they may be, so that a few dozen steps flush, compact through several levels and cut tables
-at guards. The worker's jobs run when the workload says, or never.
+The limits are as small as possible, so that a few dozen steps flush, compact through several levels and split tables at
+guards. The workload decides when the worker's jobs run, and some never run.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ State = dict[bytes, bytes]
 
 
 class Clock:
-    """A clock that goes on by a hundredth of a second with each look, or as far as it is moved."""
+    """A clock that advances by 10 ms on each reading and can also be advanced manually."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -46,7 +46,7 @@ class Clock:
 
 
 class LateWorker(HandWorker):
-    """A worker by hand that tells what became of a job when it is told to: at once, later, or that it died."""
+    """A manually driven worker that reports a job's result immediately, later, or as a worker crash."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,15 +63,15 @@ class LateWorker(HandWorker):
         super().submit(job, argument, keep)
 
     def work(self) -> bool:
-        """Do the next job and tell what became of it, or of the one before it; say whether there was one."""
+        """Run the next job and report its result or the previous job's. Return whether there was a job."""
         return self.do() | self.tell()
 
     def do(self) -> bool:
-        """Do the next job and keep what became of it; say whether there was one."""
+        """Run the next job and hold back its result. Return whether there was a job."""
         return super().work()
 
     def tell(self) -> bool:
-        """Tell what became of the oldest job of which that is not told yet; say whether there was one."""
+        """Report the oldest unreported result. Return whether there was one."""
         if not self.results:
             return False
         self._tellers.pop(0)
@@ -79,11 +79,11 @@ class LateWorker(HandWorker):
         return True
 
     def die(self) -> bool:
-        """Tell of the oldest job that the worker died, whatever it has written; say whether there was one."""
+        """Report a worker crash for the oldest job, regardless of its output. Return whether there was a job."""
         return self.fail(WorkerDied("the worker died in the middle of a job"))
 
     def fail(self, error: Exception) -> bool:
-        """Tell of the oldest job that it failed, whatever it has written; say whether there was one."""
+        """Report the oldest job as failed, regardless of its output. Return whether there was a job."""
         if not self.results and not self.do():
             return False
         self.results.pop(0)
@@ -92,24 +92,24 @@ class LateWorker(HandWorker):
 
 
 def opened(disk: MemoryDisk, options: EngineOptions = TINY, clock: Clock | None = None) -> tuple[LsmEngine, LateWorker]:
-    """Open what ``disk`` holds."""
+    """Open an engine on ``disk``."""
     worker = LateWorker()
     return open_lsm(disk, options, worker, clock=clock or Clock()), worker
 
 
 def state_of(engine: LsmEngine) -> State:
-    """Return everything that a scan shows."""
+    """Return the result of a full scan."""
     return dict(engine.scan(LOWEST, HIGHEST))
 
 
 def drain(worker: HandWorker) -> None:
-    """Let the worker do all that it was given, and what that leads to."""
+    """Run all of the worker's queued jobs and their follow-up jobs."""
     while worker.work():
         pass
 
 
 def settle(engine: LsmEngine, worker: HandWorker) -> None:
-    """Let flushes and compactions go on until there is nothing to do."""
+    """Run flushes and compactions until none is due."""
     for _ in range(2000):
         if not worker.work() and not engine.flush_due() and not engine.compact_due():
             return
@@ -117,12 +117,12 @@ def settle(engine: LsmEngine, worker: HandWorker) -> None:
 
 
 def used_bytes(disk: MemoryDisk) -> int:
-    """Return the bytes of all files."""
+    """Return the total size of all files."""
     return sum(len(file.data) for file in disk.files.values())
 
 
 def check_tidy(disk: MemoryDisk, engine: LsmEngine) -> None:
-    """Check that nothing lies on the disk that a start should have removed."""
+    """Check that the disk holds no file that start-up should have removed."""
     stats = engine.stats()
     names = [name for name in disk.list() if not name.endswith(".tmp") and name not in blank_segments(disk)]
     kinds = [name.partition("-")[0] for name in names]
@@ -134,7 +134,7 @@ def check_tidy(disk: MemoryDisk, engine: LsmEngine) -> None:
 
 
 def blank_segments(disk: MemoryDisk) -> list[str]:
-    """Return the segments that have not begun: at most one, the newest."""
+    """Return the blank segments. Only the newest segment may be blank."""
     names = [name for name in disk.list() if segment_number(name) is not None]
     blank = [name for name in names if not bytes(disk.files[name].data).strip(b"\0")]
     assert blank in ([], names[-1:])
@@ -142,7 +142,7 @@ def blank_segments(disk: MemoryDisk) -> list[str]:
 
 
 class Workload:
-    """An engine at work; ``states[lsn]`` is what it must show once that batch is the newest one."""
+    """An engine under a random workload. ``states[lsn]`` is the expected state when that batch is the newest."""
 
     def __init__(self, seed: int, options: EngineOptions = TINY) -> None:
         self.random = Random(seed)
@@ -156,11 +156,11 @@ class Workload:
         self.engine, self.worker = opened(self.disk, options)
 
     def state(self) -> State:
-        """Return what the engine must show now."""
+        """Return the state that the engine must have now."""
         return self.states[self.engine.applied_lsn]
 
     def put(self) -> None:
-        """Apply a batch in which a key may come twice."""
+        """Apply a batch that may contain a key twice."""
         random = self.random
         keys = [random.choice(KEYS) for _ in range(random.randint(1, 4))]
         records = [random.randbytes(random.choice((0, 1, 30, 30, 600))) for _ in keys]
@@ -180,23 +180,22 @@ class Workload:
         self._acknowledge()
 
     def commit(self) -> None:
-        """Commit what was written."""
         self._try(self.engine.commit)
         self._acknowledge()
 
     def flush(self) -> None:
-        """Ask for a flush of everything."""
+        """Request a flush of all memtables."""
         self._try(self.engine.flush)
         self._acknowledge()
 
     def tend(self) -> None:
-        """Do what a node does from time to time."""
+        """Run the periodic maintenance that a node would run."""
         self._try(self.engine.flush_due)
         self._acknowledge()
         self.engine.compact_due()
 
     def step(self, *, maintains: bool = True) -> None:
-        """Do one thing, most often a write."""
+        """Perform one random action, usually a write."""
         acts: list[Callable[[], object]] = [self.commit] * 4
         acts += [self.put] * 8 + [self.purge] * 2 + [self.drop] * self.drops
         if maintains:
@@ -205,7 +204,7 @@ class Workload:
         self.random.choice(acts)()
 
     def restart(self, disk: MemoryDisk) -> None:
-        """Go on with what ``disk`` holds, a state that is allowed after a crash of this workload."""
+        """Continue from ``disk``, which must hold a valid post-crash state of this workload."""
         acts, disk.on_step = disk.on_step, lambda: None
         engine, _ = opened(disk.kill(), self.options)
         assert self.acknowledged <= engine.applied_lsn < len(self.states)
@@ -221,7 +220,7 @@ class Workload:
         self.engine.apply(keys, records, previous=previous)
 
     def _write(self, state: State, write: Callable[[], object]) -> None:
-        # A crash in the middle of the call may already show the new state.
+        # A crash in the middle of the call may already expose the new state.
         self.states.append(state)
         self._try(write)
 
@@ -238,14 +237,14 @@ class Workload:
 
 
 class Witness:
-    """Recovers crash images of a workload and checks all that a start promises."""
+    """Recovers crash images of a workload and checks all recovery guarantees."""
 
     def __init__(self, workload: Workload) -> None:
         self._workload = workload
         self.images = 0
 
     def check(self, image: MemoryDisk) -> int:
-        """Check ``image``, which may be left changed; return the newest LSN that it shows."""
+        """Check ``image`` and return its newest LSN. The check may modify the image."""
         self.images += 1
         workload = self._workload
         engine, worker = opened(image, workload.options)
@@ -258,7 +257,7 @@ class Witness:
         return lsn
 
     def _go_on(self, image: MemoryDisk, engine: LsmEngine, worker: LateWorker, state: State) -> None:
-        """Check that a second start sees the same, and that the first one's engine goes on working."""
+        """Check that a second start recovers the same state, and that the first engine keeps working."""
         again, _ = opened(image.kill(), self._workload.options)
         assert again.applied_lsn == engine.applied_lsn
         assert state_of(again) == state

@@ -1,4 +1,4 @@
-"""A small data directory made by the engine, as bytes that tests damage one by one."""
+"""A small data directory written by the engine, held as bytes so that tests can corrupt each one."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class BytesFile:
 
 
 class Files:
-    """A :class:`~kvbus.ports.disk.Folder` of files by name, which nobody can write to."""
+    """A read-only :class:`~kvbus.ports.disk.Folder` of named files."""
 
     def __init__(self, contents: dict[str, bytes]) -> None:
         self.contents = dict(contents)
@@ -49,30 +49,30 @@ class Files:
         return self.contents[path]
 
     def with_file(self, name: str, data: bytes) -> Files:
-        """Return the same files with another content of one."""
+        """Return a copy in which one file has different content."""
         return Files({**self.contents, name: data})
 
     def without(self, name: str) -> Files:
-        """Return the same files but one."""
+        """Return a copy without one file."""
         return Files({each: data for each, data in self.contents.items() if each != name})
 
     def flipped(self, name: str, offset: int) -> Files:
-        """Return the same files with all bits of one byte turned."""
+        """Return a copy in which all bits of one byte are flipped."""
         data = bytearray(self.contents[name])
         data[offset] ^= 0xFF
         return self.with_file(name, bytes(data))
 
     def only(self, start: str) -> str:
-        """Return the name of the one file whose name begins so."""
+        """Return the only file name with the given prefix."""
         (name,) = (each for each in self.contents if each.startswith(start))
         return name
 
     def states(self) -> dict[str, str]:
-        """Verify the files; return what became of each."""
+        """Verify the files and return the state of each."""
         return {report.name: report.state for report in verify(self)}
 
     def damage(self) -> dict[str, Sequence[tuple[int | None, str]]]:
-        """Verify the files; return what is wrong with those that are damaged."""
+        """Verify the files and return the problems of the corrupt ones."""
         return {
             report.name: [(each.offset, each.what) for each in report.damage]
             for report in verify(self)
@@ -87,7 +87,7 @@ class Files:
         return disk
 
     def reopened(self) -> Sequence[tuple[bytes, bytes]]:
-        """Start an engine on the files; return all that it has."""
+        """Open an engine on the files and return all of its data."""
         engine = open_lsm(self.disk(), SMALL, HandWorker())
         found = list(engine.scan(LOWEST, HIGHEST))
         engine.close()
@@ -106,7 +106,7 @@ def stored_files(*, sealed: bool = True) -> Files:
 
 @cache
 def flushed_files() -> Files:
-    """Return a directory whose only segment has no records: everything is in tables."""
+    """Return a directory whose only segment is empty, because all data are in tables."""
     disk, worker = MemoryDisk(), HandWorker()
     engine = filled_engine(disk, worker)
     engine.flush()
@@ -115,7 +115,7 @@ def flushed_files() -> Files:
 
 
 def filled_engine(disk: MemoryDisk, worker: HandWorker) -> LsmEngine:
-    """Return an engine with tables in levels 0 and 1, removed keys in them, and records of each kind in its log."""
+    """Return an engine with tables and tombstones in levels 0 and 1, and with each kind of record in its log."""
     engine = open_lsm(disk, SMALL, worker)
     for begin in (0, 10, 20):
         put(engine, begin, 20)
@@ -133,7 +133,7 @@ def filled_engine(disk: MemoryDisk, worker: HandWorker) -> LsmEngine:
 
 
 def put(engine: LsmEngine, begin: int, count: int) -> None:
-    """Store records at ``count`` keys from ``begin`` on."""
+    """Store records under ``count`` keys, starting at ``begin``."""
     numbers = range(begin, begin + count)
     engine.apply([engine_key(number) for number in numbers], [b"value %d" % number for number in numbers])
     engine.commit()
@@ -145,18 +145,18 @@ def engine_key(number: int) -> bytes:
 
 
 def work(worker: HandWorker) -> None:
-    """Let the worker do all that it has."""
+    """Run all of the worker's queued jobs."""
     while worker.work():
         pass
 
 
 def files_of(disk: MemoryDisk) -> Files:
-    """Return what a disk holds."""
+    """Return the files on a disk."""
     return Files({name: disk.read(name) for name in disk.list()})
 
 
 def overlooked(files: Files, name: str) -> range:
-    """Return the bytes of a file, which lie together, that can be flipped without a verification calling it damage."""
+    """Return the contiguous bytes of a file that can be flipped without verification reporting corruption."""
     offsets = [offset for offset in range(len(files.contents[name])) if not files.flipped(name, offset).damage()]
     found = range(offsets[0], offsets[-1] + 1) if offsets else range(0)
     assert offsets == list(found)

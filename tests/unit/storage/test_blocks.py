@@ -1,4 +1,4 @@
-"""Data blocks, filters and the block cache: what stands where, what is never missed, what stays in memory."""
+"""Data block lookups, Bloom filters and block cache eviction."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvbus_storage.tombstone import REMOVED
 
 LIKE_THE_MARK = b"\0kvbus removed\0"
 
-# Few letters and lengths, so that keys contain each other, end alike and share prefixes.
+# A small alphabet and few lengths make keys contain each other and share prefixes and suffixes.
 keys_of_a_block = st.lists(st.text("ab", max_size=5).map(str.encode), min_size=1, max_size=12, unique=True).map(sorted)
 states = st.one_of(st.just(REMOVED), st.binary(max_size=3), st.sampled_from((LIKE_THE_MARK, b"", b"ab", b"x" * 300)))
 
@@ -48,7 +48,7 @@ def test_block_holds_its_keys_and_no_others(keys: list[bytes], data: st.DataObje
 @given(
     st.integers(0, 4), st.sets(st.text("ab", min_size=3, max_size=3), min_size=1), st.sampled_from((b"", b"r", REMOVED))
 )
-def test_block_of_even_lengths_holds_its_keys_and_no_others(cut: int, suffixes: set[str], record: bytes) -> None:
+def test_block_of_equal_lengths_holds_its_keys_and_no_others(cut: int, suffixes: set[str], record: bytes) -> None:
     keys = [b"prefix"[:cut] + suffix.encode() for suffix in sorted(suffixes)]
     others = [b"prefix"[:cut] + number.encode() for number in ("aaa", "aab", "aba", "baa", "bab", "bbb", "ab", "abab")]
     check_block(keys, [record] * len(keys), [*others, b"", b"pref"])
@@ -67,7 +67,7 @@ def test_block_of_even_lengths_holds_its_keys_and_no_others(cut: int, suffixes: 
     ],
 )
 @pytest.mark.parametrize("record", [b"", b"r", REMOVED, LIKE_THE_MARK])
-def test_keys_that_contain_each_other_and_empty_suffixes_are_told_apart(keys: list[bytes], record: bytes) -> None:
+def test_nested_keys_and_empty_suffixes_are_distinguished(keys: list[bytes], record: bytes) -> None:
     absent = [b"", b"a", b"ab", b"ba", b"ke", b"key1111", b"\0\0\0\0", b"p", b"p/abb", b"q"]
     check_block(keys, [record] * len(keys), absent)
     uneven = [b"r" * number for number in range(len(keys))]
@@ -76,14 +76,14 @@ def test_keys_that_contain_each_other_and_empty_suffixes_are_told_apart(keys: li
 
 
 @pytest.mark.parametrize("keys", [[b"a", b"bb", b"ccc"], [b"aa", b"bb", b"cc"]])
-def test_block_that_is_cut_short_is_no_block(keys: list[bytes]) -> None:
+def test_truncated_block_is_rejected(keys: list[bytes]) -> None:
     with pytest.raises(struct_error):
         DataBlock(encode_block(keys, [b""] * 3)[:-1]).entries()
 
 
 @pytest.mark.parametrize("how", ["none", "lz4", "zstd"])
 @pytest.mark.parametrize("block", [b"", b"x", b"ab" * 3000, Random(1).randbytes(3000)])
-def test_stored_block_comes_back_whole_and_never_grows_by_more_than_its_trailer(how: Compression, block: bytes) -> None:
+def test_stored_block_round_trips_and_grows_by_at_most_its_trailer(how: Compression, block: bytes) -> None:
     stored = encode_stored(block, how)
     assert decode_stored(stored) == block
     assert len(stored) <= len(block) + 5
@@ -91,7 +91,7 @@ def test_stored_block_comes_back_whole_and_never_grows_by_more_than_its_trailer(
         assert len(stored) < 600
 
 
-def test_filter_never_misses_a_key_and_is_wrong_as_rarely_as_the_theory_says() -> None:
+def test_filter_has_no_false_negatives_and_the_expected_false_positive_rate() -> None:
     for count in (1, 100, 20_000):
         keys = [b"key/%d" % number for number in range(count)]
         kept = Filter.decode(Filter.of_hashes([hash_key(key) for key in keys]).encode())
@@ -101,39 +101,39 @@ def test_filter_never_misses_a_key_and_is_wrong_as_rarely_as_the_theory_says() -
     assert wrong / 20_000 < 1.5 * 0.6185**BITS_A_KEY
 
 
-def test_filter_has_the_bits_that_tables_on_disks_have() -> None:
-    """Fail with a version of rbloom that puts a key's bits elsewhere: no key of an older table would be found."""
+def test_filter_bits_match_those_of_existing_tables() -> None:
+    """Fail if an rbloom release changes a key's bit positions, because keys in older tables would not be found."""
     keys = [b"key/%d" % number for number in range(20)]
     golden = bytes.fromhex("060000000000000049023fbc6e821b52ad0ad598272a18c3b04008c61db37acabe")
     assert Filter.of_hashes([hash_key(key) for key in keys]).encode() == golden
     assert all(hash_key(key) in Filter.decode(golden).bloom for key in keys)
 
 
-def test_filter_of_nothing_holds_nothing() -> None:
+def test_empty_filter_contains_nothing() -> None:
     kept = Filter.decode(Filter.of_hashes([]).encode())
     assert hash_key(b"") not in kept.bloom
 
 
 def test_hash_of_a_key_is_the_documented_one() -> None:
     assert hash_key(b"") == 0
-    # A signed number of 128 bits: half of all hashes are below zero.
+    # The hash is a signed 128-bit integer, so half of all hashes are negative.
     assert -(1 << 127) <= min(map(hash_key, (b"%d" % number for number in range(20)))) < 0
 
 
 def block_of(size: int) -> DataBlock:
-    """Return a block whose data take ``size`` bytes, 20 at least."""
+    """Return a block with ``size`` bytes of data. The minimum is 20."""
     return DataBlock(encode_block([b""], [bytes(size - 20)]))
 
 
 class Reader:
-    """Reads blocks by their numbers as a table does, through a cache of its own."""
+    """Reads blocks by number through its own cache, as a table does."""
 
     def __init__(self, budget_bytes: int) -> None:
         self.cache = BlockCache(budget_bytes)
         self.blocks = Blocks([None] * 20_000)
 
     def ask(self, number: int, size: int = 640) -> bool:
-        """Read a block; say whether it was in memory."""
+        """Read a block and return whether it was cached."""
         block = self.blocks[number]
         if block is None:
             self.cache.put(self.blocks, number, number, block_of(size))
@@ -142,7 +142,7 @@ class Reader:
         return True
 
     def kept(self) -> dict[int, DataBlock]:
-        """Return the blocks in memory by their numbers."""
+        """Return the cached blocks by number."""
         return {number: block for number, block in enumerate(self.blocks) if block is not None}
 
 
@@ -180,7 +180,7 @@ def test_scan_of_cold_blocks_leaves_the_hot_ones_in_memory(rounds: int) -> None:
         assert kept >= 54, f"{kept} of 60 hot blocks are left"
 
 
-def test_list_of_a_table_that_is_gone_goes_and_its_blocks_count_until_others_take_their_place() -> None:
+def test_blocks_of_a_deleted_table_count_until_they_are_evicted() -> None:
     reader = Reader(10_000)
     reader.ask(1)
     gone = ref(reader.blocks)
@@ -192,7 +192,7 @@ def test_list_of_a_table_that_is_gone_goes_and_its_blocks_count_until_others_tak
     assert reader.cache.used_bytes == sum(block.memory_bytes for block in reader.kept().values())
 
 
-def test_new_hot_blocks_take_the_place_of_those_nobody_asks_for_any_more() -> None:
+def test_new_hot_blocks_evict_blocks_that_are_no_longer_read() -> None:
     reader = Reader(100_000)
     for _ in range(5):
         for number in range(90):
@@ -203,7 +203,7 @@ def test_new_hot_blocks_take_the_place_of_those_nobody_asks_for_any_more() -> No
     assert sum(reader.ask(number) for number in range(1000, 1060)) >= 54
 
 
-def test_a_block_that_comes_does_not_have_all_others_looked_at() -> None:
+def test_inserting_a_block_does_not_scan_the_whole_cache() -> None:
     reader = Reader(4_000_000)
     for number in range(4000):
         reader.ask(number)
@@ -216,7 +216,7 @@ def test_a_block_that_comes_does_not_have_all_others_looked_at() -> None:
     assert 0 < len(changed) < 200
 
 
-def test_uneven_use_is_served_mostly_from_memory() -> None:
+def test_skewed_reads_are_served_mostly_from_the_cache() -> None:
     random = Random(2)
     reader = Reader(200_000)
     hits = sum(reader.ask(int(random.paretovariate(1.0)) % 20_000) for _ in range(20_000))

@@ -1,4 +1,4 @@
-"""What a flush logs anew of Raft groups, whose old log segments go."""
+"""The Raft entries that a flush logs again before it deletes the old log segments."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvbus_storage import EngineOptions, open_lsm
 from tests.workers import HandWorker
 
 
-def test_a_flush_logs_only_a_bounded_part_of_applied_entries_anew_and_memory_keeps_all() -> None:
+def test_flush_relogs_a_bounded_part_of_applied_entries_and_memory_keeps_all() -> None:
     disk, worker = MemoryDisk(), HandWorker()
     options = EngineOptions()
     engine = open_lsm(disk, options, worker)

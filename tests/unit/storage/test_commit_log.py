@@ -1,4 +1,4 @@
-"""Recovery: what is torn is dropped, what is damaged is named, what was durable is there."""
+"""Commit log recovery: torn writes are dropped, corruption is reported, and durable records are kept."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def tail_of(disk: MemoryDisk) -> LogTail:
 def written(
     batches: int, *, commit_every: int = 1, sealed: bool = False, sync: SyncPolicy = "batch"
 ) -> tuple[MemoryDisk, list[State]]:
-    """Return a disk with one segment of ``batches`` and the state after each batch, the empty one first."""
+    """Return a disk with one segment of ``batches``, and the empty state followed by the state after each batch."""
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions(sync=sync))
     states: list[State] = [{}]
@@ -107,7 +107,7 @@ def test_segment_names_round_trip() -> None:
 
 
 @pytest.mark.parametrize("name", ["log-base", "log-1", "LOCK", "log-000000007", "log-0000000\u0667", "log-00000007\n"])
-def test_other_names_are_somebody_elses(name: str) -> None:
+def test_other_file_names_are_not_parsed_as_segments(name: str) -> None:
     assert segment_number(name) is None
     assert table_number(name.replace("log", "table")) is None
     assert manifest_number(name.replace("log", "manifest")) is None
@@ -134,7 +134,7 @@ def test_replaying_twice_gives_the_same_state() -> None:
     assert twice == states[-1]
 
 
-def test_cut_at_any_byte_keeps_every_whole_record() -> None:
+def test_truncation_at_any_byte_keeps_every_complete_record() -> None:
     disk, states = written(4)
     data = disk.read(FIRST)
     ends = [HEADER_BYTES, *record_ends(data)]
@@ -144,7 +144,7 @@ def test_cut_at_any_byte_keeps_every_whole_record() -> None:
             assert state_of(with_content(data[:cut] + bytes(fill))) == states[whole], (cut, fill)
 
 
-def test_cut_header_is_a_segment_that_was_being_created() -> None:
+def test_truncated_header_is_treated_as_an_interrupted_segment_creation() -> None:
     data = written(1)[0].read(FIRST)
     header = data[:HEADER_BYTES].rstrip(b"\0")
     for cut in range(len(header)):
@@ -163,7 +163,7 @@ def test_torn_tail_is_logged_and_zero_tail_is_not(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.parametrize("sync", ["batch", "interval", "none"])
-def test_any_flipped_byte_of_a_sealed_log_is_found_or_harmless(sync: SyncPolicy) -> None:
+def test_any_flipped_byte_of_a_sealed_log_is_detected_or_harmless(sync: SyncPolicy) -> None:
     disk, states = written(4, sealed=True, sync=sync)
     found = 0
     for at, data in flipped(disk.read(FIRST)):
@@ -186,7 +186,7 @@ def test_flipped_byte_of_an_unsealed_log_loses_at_most_the_last_write() -> None:
                 state_of(with_content(damaged))
 
 
-def test_damage_in_the_middle_names_file_offset_and_mend() -> None:
+def test_mid_log_corruption_error_names_file_offset_and_fix() -> None:
     data = bytearray(written(3)[0].read(FIRST))
     first_end = record_ends(bytes(data))[0]
     data[first_end + 40] ^= 1
@@ -197,7 +197,7 @@ def test_damage_in_the_middle_names_file_offset_and_mend() -> None:
     assert disk.read(FIRST) == data
 
 
-def test_zeroed_middle_is_damage() -> None:
+def test_zeroed_middle_is_corruption() -> None:
     data = bytearray(written(3)[0].read(FIRST))
     first, second, _ = record_ends(bytes(data))
     data[first:second] = bytes(second - first)
@@ -224,7 +224,7 @@ def test_unsynced_writes_may_come_back_in_any_part() -> None:
     assert state_of(with_content(bytes(data))) == {b"k": b"1"}
 
 
-def test_stored_log_bytes_are_not_taken_for_records() -> None:
+def test_log_bytes_stored_in_a_value_are_not_parsed_as_records() -> None:
     inner = written(3)[0].read(FIRST)
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions())
@@ -245,7 +245,7 @@ def test_record_of_an_unknown_kind_asks_for_a_newer_version() -> None:
 
 
 @pytest.mark.parametrize("lsn", [1, 3])
-def test_gap_or_repeat_in_the_numbers_is_damage(lsn: int) -> None:
+def test_gap_or_repeat_in_lsns_is_corruption(lsn: int) -> None:
     data = written(1)[0].read(FIRST)
     record = read_record(data, 1, HEADER_BYTES)
     assert record is not None
@@ -256,7 +256,7 @@ def test_gap_or_repeat_in_the_numbers_is_damage(lsn: int) -> None:
         state_of(with_content(data + head + record.payload))
 
 
-def test_payload_that_is_not_two_columns_is_damage() -> None:
+def test_payload_that_is_not_two_columns_is_corruption() -> None:
     data = written(1)[0].read(FIRST)
     for payload in (b"", b"\x01\0\0\0", b"\0" * 12, b"\x01\0\0\0\x01\0\0\0k" + bytes(4), b"\xff" * 8):
         head = encode_record_head(segment=1, offset=len(data), lsn=2, synced=len(data), kind=1, payload=payload)
@@ -289,7 +289,7 @@ def test_restart_appends_to_a_new_segment(crash_between: bool) -> None:
 
 
 @pytest.mark.parametrize("crash_between", [True, False])
-def test_flipped_byte_in_an_older_segment_is_damage_unless_it_was_given_up(crash_between: bool) -> None:
+def test_flipped_byte_in_an_older_segment_is_corruption_unless_past_its_end(crash_between: bool) -> None:
     disk, _ = two_segments(crash_between=crash_between)
     original = disk.read(FIRST)
     end = int.from_bytes(disk.read(SECOND)[24:32], "little")
@@ -304,7 +304,7 @@ def test_flipped_byte_in_an_older_segment_is_damage_unless_it_was_given_up(crash
             assert caught.value.offset <= at
 
 
-def test_record_behind_the_known_end_stays_given_up() -> None:
+def test_record_past_the_recorded_segment_end_is_ignored() -> None:
     disk, _ = two_segments(crash_between=True)
     end = int.from_bytes(disk.read(SECOND)[24:32], "little")
     record = read_record(disk.read(FIRST), 1, HEADER_BYTES)
@@ -315,7 +315,7 @@ def test_record_behind_the_known_end_stays_given_up() -> None:
 
 
 @pytest.mark.parametrize("header", [SegmentHeader(2, 0, 1), SegmentHeader(2, 126, 7), SegmentHeader(3, 126, 1)])
-def test_segment_that_belongs_elsewhere_is_damage(header: SegmentHeader) -> None:
+def test_foreign_segment_is_corruption(header: SegmentHeader) -> None:
     disk, _ = two_segments(crash_between=False)
     disk.files[SECOND].data[:] = encode_header(SegmentHeader(2, 126, 1))
     assert state_of(disk) == {b"a": b"1", b"b": b"1"}
@@ -324,7 +324,7 @@ def test_segment_that_belongs_elsewhere_is_damage(header: SegmentHeader) -> None
         state_of(disk)
 
 
-def test_cut_older_segment_is_damage() -> None:
+def test_truncated_older_segment_is_corruption() -> None:
     disk, _ = two_segments(crash_between=False)
     original = disk.read(FIRST)
     for cut in range(len(original)):
@@ -333,7 +333,7 @@ def test_cut_older_segment_is_damage() -> None:
             state_of(disk)
 
 
-def test_missing_segment_is_damage() -> None:
+def test_missing_segment_is_corruption() -> None:
     for lost in (FIRST, SECOND):
         disk, engine = two_segments(crash_between=False)
         engine.close()
@@ -347,7 +347,7 @@ def test_missing_segment_is_damage() -> None:
         assert caught.value.path == lost
 
 
-def test_flipped_header_before_records_is_damage() -> None:
+def test_flipped_header_before_records_is_corruption() -> None:
     disk, _ = two_segments(crash_between=False)
     original = disk.read(SECOND)
     for at in range(HEADER_BYTES):
@@ -358,7 +358,7 @@ def test_flipped_header_before_records_is_damage() -> None:
         assert caught.value.path == SECOND
 
 
-def test_newer_version_is_refused_and_nothing_is_removed() -> None:
+def test_newer_version_is_rejected_and_nothing_is_removed() -> None:
     disk, _ = written(1)
     data = disk.files[FIRST].data
     pack_into("<I", data, 12, 2)
@@ -368,7 +368,7 @@ def test_newer_version_is_refused_and_nothing_is_removed() -> None:
     assert disk.list() == [FIRST]
 
 
-def test_damaged_base_is_damage() -> None:
+def test_corrupt_base_is_corruption() -> None:
     for _, data in flipped(encode_base(1)):
         disk, _ = written(1)
         disk.replace("log-base", data)
@@ -377,7 +377,7 @@ def test_damaged_base_is_damage() -> None:
         assert caught.value.path == "log-base"
 
 
-def test_base_without_its_segment_is_damage() -> None:
+def test_base_without_its_segment_is_corruption() -> None:
     disk, _ = written(1)
     disk.replace("log-base", encode_base(2))
     with pytest.raises(CorruptionError, match="missing"):

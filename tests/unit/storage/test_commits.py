@@ -19,7 +19,7 @@ def opened(disk: MemoryDisk) -> CommitLog:
     return log
 
 
-def test_what_a_commit_does_meanwhile_comes_between_the_write_and_the_sync() -> None:
+def test_commit_runs_other_work_between_the_write_and_the_fsync() -> None:
     log = opened(MemoryDisk())
     found: list[tuple[int, int, int]] = []
 
@@ -33,7 +33,7 @@ def test_what_a_commit_does_meanwhile_comes_between_the_write_and_the_sync() -> 
     assert found[1:] == [(0, 1, 1)]
 
 
-def test_a_disk_that_fails_as_soon_as_it_begins_stops_the_log() -> None:
+def test_immediate_disk_failure_stops_the_log() -> None:
     disk = MemoryDisk()
     log = opened(disk)
     log.add(Kind.RECORD, bytes(64 << 10), lambda: None)

@@ -1,4 +1,7 @@
-"""Merging and picking: the newest state wins, a compaction is bounded, levels never overlap, removals go last."""
+"""Merging and compaction picking.
+
+The newest state wins, each compaction is bounded, the tables of a run never overlap, and tombstones are dropped last.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +49,12 @@ def test_merge_keeps_the_newest_state_of_each_key_in_order(runs: list[Entries], 
 
 
 @given(small_runs)
-def test_merge_takes_empty_chunks_and_gives_none(runs: list[Entries]) -> None:
+def test_merge_accepts_empty_chunks_and_yields_none(runs: list[Entries]) -> None:
     parts = [[([], []), *run_chunks(run, 2), ([], [])] for run in runs]
     assert all(keys for keys, _ in merge(parts))
 
 
-def test_merge_reads_no_further_than_it_must() -> None:
+def test_merge_reads_lazily() -> None:
     read: list[int] = []
 
     def run() -> Iterator[Chunk]:
@@ -72,7 +75,7 @@ def run_chunks(entries: Entries, size: int) -> Iterator[Chunk]:
 
 
 class Tables:
-    """Levels of real tables in memory, changed as an engine changes them."""
+    """Levels of real in-memory tables, modified in the same way as by an engine."""
 
     def __init__(self) -> None:
         self.disk = MemoryDisk()
@@ -132,7 +135,7 @@ def check_levels(levels: Levels) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_compactions_of_random_work_keep_every_state_and_end(seed: int) -> None:
+def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
     random, tables, picker, expected = Random(seed), Tables(), Picker(OPTIONS), Entries()
     for step in range(40):
         entries = {
@@ -158,7 +161,7 @@ def test_compactions_of_random_work_keep_every_state_and_end(seed: int) -> None:
     assert sum(table.meta.entries for table in tables.levels.tables()) == len(shown), "no removal is left"
 
 
-def test_one_compaction_from_level_0_takes_what_lies_between_two_guards() -> None:
+def test_level_0_compaction_covers_the_range_between_two_guards() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     for number in range(20):
         tables.add(0, {b"%04d" % key: b"%04d" % number * 10 for key in range(number % 3, 1000, 10)})
@@ -185,7 +188,7 @@ def test_level_0_is_compacted_only_where_it_is_deep() -> None:
     assert tables.find(b"a") == b"2"
 
 
-def test_of_many_runs_over_each_other_the_oldest_go_down_first() -> None:
+def test_oldest_overlapping_runs_are_compacted_first() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     for number in range(20):
         tables.add(0, {b"a": b"%d" % number, b"%02d" % number: b""})
@@ -203,7 +206,7 @@ def test_of_many_runs_over_each_other_the_oldest_go_down_first() -> None:
     assert tables.state() == {b"a": b"19", **{b"%02d" % number: b"" for number in range(20)}}
 
 
-def test_removal_is_kept_over_an_older_state_and_dropped_over_nothing() -> None:
+def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(2, {b"a": b"old", b"c": b"old"})
     tables.add(0, {b"a": REMOVED, b"b": b"1"})
@@ -221,7 +224,7 @@ def test_removal_is_kept_over_an_older_state_and_dropped_over_nothing() -> None:
     assert sum(table.meta.entries for table in tables.levels.tables()) == 1
 
 
-def test_removals_beside_other_keys_of_deeper_levels_are_dropped() -> None:
+def test_tombstones_between_keys_of_deeper_levels_are_dropped() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(3, {b"x": b"old"})
     tables.add(0, {b"a": REMOVED, b"b": b"1"})
@@ -231,7 +234,7 @@ def test_removals_beside_other_keys_of_deeper_levels_are_dropped() -> None:
     assert picked.drops_removals
 
 
-def test_many_removals_go_down_by_themselves_to_what_they_hide_and_vanish_with_it() -> None:
+def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(4, {b"%04d" % key: bytes(30) for key in range(400)})
     tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 400, 8)})
@@ -245,14 +248,14 @@ def test_many_removals_go_down_by_themselves_to_what_they_hide_and_vanish_with_i
     assert rewritten == 4 * 50 + 400
 
 
-def test_few_removals_wait_for_more() -> None:
+def test_few_tombstones_trigger_no_compaction() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(1, {b"%04d" % key: bytes(8) for key in range(200)})
     tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 200, 20)})
     assert picker.pick(tables.levels) is None
 
 
-def test_removals_that_wait_below_do_not_call_for_a_compaction_with_each_new_one() -> None:
+def test_waiting_tombstones_do_not_make_each_new_one_trigger_a_compaction() -> None:
     tables, picker = Tables(), Picker(replace(OPTIONS, level1_bytes=1 << 20))
     tables.add(2, {b"%04d" % key: b"" for key in range(1100)})
     tables.add(1, {b"%04d" % key: REMOVED if key % 2 else b"new" for key in range(0, 1100, 11)})
@@ -261,7 +264,7 @@ def test_removals_that_wait_below_do_not_call_for_a_compaction_with_each_new_one
     assert picker.pick(tables.levels) is None
 
 
-def test_removals_above_a_damaged_table_wait_and_are_not_picked_again() -> None:
+def test_tombstones_above_a_corrupt_table_are_not_picked_again() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(3, {b"%04d" % key: bytes(30) for key in range(10)})
     damaged = [table.number for table in tables.levels.tables()]
@@ -275,14 +278,14 @@ def test_removals_above_a_damaged_table_wait_and_are_not_picked_again() -> None:
     assert tables.state() == {}
 
 
-def test_tables_of_removals_are_cut_so_that_each_meets_a_bounded_part_of_what_is_below() -> None:
+def test_tombstone_tables_are_split_to_bound_their_overlap_with_deeper_levels() -> None:
     tables = Tables()
     plan = OutputPlan(first_number=1, lsn=1, guards=(), table_bytes=1 << 23, block_bytes=4096, compression="none")
     metas = write_tables(tables.disk, run_chunks({b"%06d" % key: REMOVED for key in range(60_000)}, 4096), plan)
     assert [meta.removals for meta in metas] == [16_384, 16_384, 16_384, 60_000 - 3 * 16_384]
 
 
-def test_a_part_of_a_table_takes_little_memory_however_well_it_compresses() -> None:
+def test_table_chunk_uses_little_memory_at_any_compression_ratio() -> None:
     disk = MemoryDisk()
     plan = OutputPlan(first_number=1, lsn=1, guards=(), table_bytes=1 << 26, block_bytes=4096, compression="zstd")
     write_tables(disk, [([b"%04d" % key for key in range(1000)], [bytes(10_000)] * 1000)], plan)
@@ -293,7 +296,7 @@ def test_a_part_of_a_table_takes_little_memory_however_well_it_compresses() -> N
     assert max(parts) <= 1_000_000
 
 
-def test_table_alone_moves_down_without_being_read() -> None:
+def test_table_without_overlap_moves_down_without_being_read() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(0, {b"a": b"1"})
     before, order = tables.disk.list(), Order()
@@ -305,7 +308,7 @@ def test_table_alone_moves_down_without_being_read() -> None:
     assert picker.pick(tables.levels, order=order) is None
 
 
-def test_an_order_ends_although_writes_go_on() -> None:
+def test_manual_compaction_finishes_under_continuous_writes() -> None:
     tables, picker, random, order = Tables(), Picker(OPTIONS), Random(1), Order()
     for level in (0, 1, 2, 3):
         tables.add(level, {b"%04d" % key: bytes(30) for key in range(level, 2000, 20)})
@@ -324,7 +327,7 @@ def test_an_order_ends_although_writes_go_on() -> None:
     assert not any(map(tables.find, removed))
 
 
-def test_every_table_of_a_level_that_is_too_large_has_its_turn() -> None:
+def test_every_table_of_an_oversized_level_is_eventually_compacted() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(1, {b"%04d" % key: bytes(30) for key in range(400)})
     first_keys = [table.first_key for table in tables.levels.level(1)[0].tables]
@@ -336,7 +339,7 @@ def test_every_table_of_a_level_that_is_too_large_has_its_turn() -> None:
     assert sorted(taken) == first_keys
 
 
-def test_hidden_range_is_left_out_of_what_a_compaction_writes() -> None:
+def test_hidden_range_is_omitted_from_compaction_output() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     tables.add(0, {b"%d" % key: b"old" for key in range(10)})
     numbers = [table.number for table in tables.levels.tables()]
@@ -350,7 +353,7 @@ def test_hidden_range_is_left_out_of_what_a_compaction_writes() -> None:
     assert sum(table.meta.entries for table in tables.levels.tables()) == 6
 
 
-def test_guards_part_level_1_into_pieces_of_about_their_size() -> None:
+def test_guards_split_level_1_into_pieces_of_about_the_configured_size() -> None:
     tables = Tables()
     tables.add(1, {b"%04d" % key: bytes(30) for key in range(1000)})
     options = replace(OPTIONS, guard_bytes=5000, level1_bytes=50_000)
@@ -361,7 +364,7 @@ def test_guards_part_level_1_into_pieces_of_about_their_size() -> None:
     assert size / 8000 < len(guards) + 1 < size / 4000
 
 
-def test_guards_of_keys_that_are_loaded_no_more_go() -> None:
+def test_guards_of_ranges_that_are_no_longer_written_are_removed() -> None:
     tables, picker = Tables(), Picker(OPTIONS)
     for number in range(60):
         tables.add(0, {b"%06d" % key: bytes(30) for key in range(number * 100, number * 100 + 100)})
@@ -370,7 +373,7 @@ def test_guards_of_keys_that_are_loaded_no_more_go() -> None:
     assert len(tables.levels.guards) <= 4 * OPTIONS.level1_bytes // OPTIONS.guard_bytes
 
 
-def test_dropped_keys_in_ranges_apart_from_a_table_are_not_noted() -> None:
+def test_drops_that_do_not_overlap_a_table_are_not_recorded_for_it() -> None:
     tables = Tables()
     tables.add(1, {b"c": b"1", b"d": b"2"})
     (meta,) = [table.meta for table in tables.levels.tables()]

@@ -1,4 +1,4 @@
-"""A first start that was cut short is no damage; a segment that is the base and lost its header is, and stays."""
+"""An interrupted first start is not corruption, but a base segment without its header is, and it is preserved."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.workers import HandWorker
 
 
 @pytest.mark.parametrize("before", [0, 3], ids=["empty", "from the memory engine"])
-def test_the_first_start_may_be_cut_short_anywhere(before: int) -> None:
+def test_first_start_may_be_interrupted_at_any_step(before: int) -> None:
     disk, images, rng = MemoryDisk(), list[MemoryDisk](), Random(1)
     engine = open_engine(disk, EngineOptions())
     expected = {b"k%d" % number: b"v" for number in range(before)}
@@ -33,7 +33,7 @@ def test_the_first_start_may_be_cut_short_anywhere(before: int) -> None:
         assert dict(open_lsm(image, EngineOptions(), HandWorker()).scan(b"", b"z")) == expected
 
 
-def test_a_damaged_header_of_the_base_is_damage_and_the_segment_stays() -> None:
+def test_corrupt_base_header_is_reported_and_the_segment_is_kept() -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"k"], [b"v"])

@@ -1,4 +1,4 @@
-"""A flush reads the log from its newest record to its oldest, and writes what a replay in order would leave."""
+"""A flush reads the log from newest to oldest record, and its output equals that of an in-order replay."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ steps = st.one_of(
 
 
 def written(history: Sequence[tuple[str, list[bytes], bytes]]) -> tuple[MemoryDisk, int, dict[bytes, bytes]]:
-    """Return a disk with one segment, where its records end, and what stands at each key after them."""
+    """Return a disk with one segment, the end offset of its records, and the final state of each key."""
     disk, expected = MemoryDisk(), Memtable()
     engine = open_engine(disk, EngineOptions())
     applied = 0
@@ -61,7 +61,7 @@ def written(history: Sequence[tuple[str, list[bytes], bytes]]) -> tuple[MemoryDi
 
 
 @given(st.lists(steps, min_size=1, max_size=12))
-def test_what_is_newest_is_what_a_replay_in_order_leaves(history: list[tuple[str, list[bytes], bytes]]) -> None:
+def test_flush_result_equals_an_in_order_replay(history: list[tuple[str, list[bytes], bytes]]) -> None:
     disk, end, expected = written(history)
     file = disk.open(segment_name(1))
     assert list(read_records_back(file, 1, end)) == list(read_records(file, 1, end))[::-1]
@@ -82,7 +82,7 @@ def test_records_of_more_than_one_window_come_back_in_order() -> None:
     assert list(read_records_back(file, 1, end)) == list(read_records(file, 1, end))[::-1]
 
 
-def test_several_segments_are_read_the_newest_first() -> None:
+def test_several_segments_are_read_newest_first() -> None:
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions(segment_bytes=4096))
     ends = []
@@ -90,7 +90,7 @@ def test_several_segments_are_read_the_newest_first() -> None:
         engine.apply([b"a", b"%d" % number], [b"%d" % number, bytes(5000)])
         engine.flush_due()
         ends.append((number + 1, len(disk.read(segment_name(number + 1)))))
-    # The mark at the end of a segment says nothing about keys.
+    # The seal at the end of a segment contains no keys.
     assert [meta.entries for meta in flush(FlushTask(disk=disk, segments=ends, output=PLAN))] == [4]
     newest = Newest()
     for segment, end in reversed(ends):
@@ -100,7 +100,7 @@ def test_several_segments_are_read_the_newest_first() -> None:
 
 
 @pytest.mark.parametrize("number", range(5))
-def test_damage_is_found_where_it_is(number: int) -> None:
+def test_corruption_is_reported_at_its_location(number: int) -> None:
     history = [("put", [key], key * 50) for key in KEYS[:5]]
     disk, end, _ = written(history)
     records = list(read_records(disk.open(segment_name(1)), 1, end))
@@ -115,7 +115,7 @@ def test_damage_is_found_where_it_is(number: int) -> None:
         assert found.value.offset == begin
 
 
-def test_a_removed_key_that_comes_again_and_a_dropped_one_that_was_removed() -> None:
+def test_flush_handles_a_rewritten_removed_key_and_a_dropped_removed_key() -> None:
     history = [("put", [b"1", b"2"], b"x"), ("purge", [b"1", b"2"], b""), ("put", [b"1"], b"y")]
     disk, end, expected = written([*history, ("drop", [b"2", b"3"], b""), ("purge", [b"4"], b"")])
     assert expected == {b"1": b"y0", b"4": REMOVED}
@@ -123,7 +123,7 @@ def test_a_removed_key_that_comes_again_and_a_dropped_one_that_was_removed() -> 
     assert (meta.entries, meta.removals) == (2, 1)
 
 
-def test_many_small_batches_are_flushed_before_a_start_would_take_long() -> None:
+def test_many_small_batches_are_flushed_before_replay_would_be_slow() -> None:
     disk, engine, worker = flushed(options=replace(LSM, segment_batches=5))
     for number in range(12):
         put(engine, b"a", record=b"%d" % number)
@@ -134,7 +134,7 @@ def test_many_small_batches_are_flushed_before_a_start_would_take_long() -> None
     assert state_of(again) == {b"a": b"11"}
 
 
-def test_what_a_start_finds_in_the_log_counts_towards_its_flush() -> None:
+def test_recovered_log_counts_towards_the_flush_threshold() -> None:
     disk, engine, worker = flushed(options=replace(LSM, segment_batches=5))
     for life in range(4):
         put(engine, b"a", record=b"%d" % life)

@@ -1,4 +1,4 @@
-"""Memtables that are in tables already: they go bit by bit, the newest one's records to the row cache."""
+"""Flushed memtables are freed incrementally, and the records of the newest one move to the row cache."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.storage.lsm_workload import drain, opened, settle, state_of
 from tests.unit.storage.test_lsm_maintenance import PLAIN, flushed, put
 
 
-def test_flushed_memtables_go_however_small_they_are() -> None:
+def test_flushed_memtables_are_freed_however_small_they_are() -> None:
     _, engine, worker = flushed(*[(b"%d" % number,) for number in range(200)])
     settle(engine, worker)
     engine.commit()
@@ -19,7 +19,7 @@ def test_flushed_memtables_go_however_small_they_are() -> None:
     assert len(state_of(engine)) == 200
 
 
-def test_a_backlog_of_memtables_goes_when_it_is_flushed() -> None:
+def test_memtable_backlog_is_freed_once_flushed() -> None:
     engine, worker = opened(MemoryDisk(), PLAIN)
     for number in range(12):
         put(engine, b"%d" % number, record=bytes(200_000))
@@ -29,7 +29,7 @@ def test_a_backlog_of_memtables_goes_when_it_is_flushed() -> None:
 
 
 @pytest.mark.parametrize("scans", [False, True])
-def test_a_memtable_that_goes_is_freed_bit_by_bit(scans: bool) -> None:
+def test_memtable_is_freed_incrementally(scans: bool) -> None:
     engine, worker = opened(MemoryDisk(), PLAIN)
     for number in range(4):
         put(engine, *(b"%d/%d" % (number, key) for key in range(2000)))

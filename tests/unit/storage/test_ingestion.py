@@ -1,4 +1,4 @@
-"""Tables from elsewhere are taken in as a whole, into ranges that are empty, or not at all."""
+"""External tables are ingested atomically, and only into empty key ranges."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOWEST, HIGHEST = b"", b"\xff" * 40
 
 
 def deliver(disk: MemoryDisk, name: str, records: dict[bytes, bytes]) -> None:
-    """Put a table file of ``records`` on the disk, as another engine would have written it."""
+    """Write a table file of ``records`` to the disk, as another engine would."""
     plan = OutputPlan(
         first_number=7, lsn=99, guards=(), table_bytes=1 << 20, block_bytes=256, compression="lz4"
     )  # fmt: skip
@@ -43,7 +43,7 @@ def worker() -> HandWorker:
     return HandWorker()
 
 
-def test_delivered_tables_are_read_and_survive_a_restart(worker: HandWorker) -> None:
+def test_ingested_tables_are_readable_and_survive_a_restart(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"b"], [b"own"])
@@ -61,7 +61,7 @@ def test_delivered_tables_are_read_and_survive_a_restart(worker: HandWorker) -> 
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a000") == b"newer"
 
 
-def test_a_range_that_is_not_empty_refuses_them(worker: HandWorker) -> None:
+def test_ingestion_into_a_nonempty_range_is_rejected(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"a1"], [b"own"])
@@ -75,7 +75,7 @@ def test_a_range_that_is_not_empty_refuses_them(worker: HandWorker) -> None:
     assert dict(engine.scan(LOWEST, HIGHEST)) == records_of("a")
 
 
-def test_a_key_that_is_written_while_they_come_wins(worker: HandWorker) -> None:
+def test_key_written_during_ingestion_wins(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
@@ -90,7 +90,7 @@ def test_a_key_that_is_written_while_they_come_wins(worker: HandWorker) -> None:
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a007") == b"newer"
 
 
-def test_overlapping_or_damaged_files_change_nothing(worker: HandWorker) -> None:
+def test_overlapping_or_corrupt_files_change_nothing(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "one", records_of("a"))
@@ -104,7 +104,7 @@ def test_overlapping_or_damaged_files_change_nothing(worker: HandWorker) -> None
         engine.ingest(["three"], lambda outcome: None)
 
 
-def test_no_files_are_nothing_to_do(worker: HandWorker) -> None:
+def test_ingesting_no_files_does_nothing(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     assert ingested(engine, worker) is None
@@ -115,7 +115,7 @@ def test_no_files_are_nothing_to_do(worker: HandWorker) -> None:
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a") == b"1"
 
 
-def test_a_file_whose_keys_do_not_ascend_is_refused(worker: HandWorker) -> None:
+def test_a_file_whose_keys_do_not_ascend_is_rejected(worker: HandWorker) -> None:
     disk, other = MemoryDisk(), MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     writer = TableWriter(other, 1, block_bytes=64, compression="none", sync_bytes=1 << 20, give_way=keep_on)
@@ -127,7 +127,7 @@ def test_a_file_whose_keys_do_not_ascend_is_refused(worker: HandWorker) -> None:
     assert disk.list().count("one") == 1
 
 
-def test_files_are_gone_when_their_end_is_told(worker: HandWorker) -> None:
+def test_input_files_are_removed_before_completion_is_reported(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "one", records_of("a"))
@@ -139,7 +139,7 @@ def test_files_are_gone_when_their_end_is_told(worker: HandWorker) -> None:
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_key_that_was_removed_before_does_not_hide_what_comes(worker: HandWorker, is_flushed: bool) -> None:
+def test_earlier_tombstone_does_not_hide_ingested_data(worker: HandWorker, is_flushed: bool) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"a007"], [b"old"])
@@ -158,7 +158,7 @@ def test_a_key_that_was_removed_before_does_not_hide_what_comes(worker: HandWork
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a007") == b"7" * 9
 
 
-def test_a_key_that_is_removed_while_they_wait_does_not_hide_what_comes(worker: HandWorker) -> None:
+def test_key_removed_while_ingestion_is_queued_does_not_hide_ingested_data(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
@@ -175,7 +175,7 @@ def test_a_key_that_is_removed_while_they_wait_does_not_hide_what_comes(worker: 
     assert engine.get(b"a007") == b"7" * 9
 
 
-def test_keys_that_are_removed_elsewhere_keep_no_file_waiting(worker: HandWorker) -> None:
+def test_tombstones_in_other_ranges_do_not_delay_ingestion(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
@@ -191,7 +191,7 @@ def test_keys_that_are_removed_elsewhere_keep_no_file_waiting(worker: HandWorker
     assert engine.stats()["flushes"] == 0
 
 
-def test_a_range_that_is_dropped_while_they_come_stays_dropped(worker: HandWorker) -> None:
+def test_range_dropped_during_ingestion_stays_dropped(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
@@ -211,7 +211,7 @@ def test_a_range_that_is_dropped_while_they_come_stays_dropped(worker: HandWorke
         engine.flush()
 
 
-def test_a_power_cut_that_loses_numbers_does_not_save_them_from_a_later_drop(worker: HandWorker) -> None:
+def test_drop_hides_ingested_data_after_a_power_cut_loses_lsns(worker: HandWorker) -> None:
     disk, options = MemoryDisk(), EngineOptions(sync="none")
     engine = open_lsm(disk, options, worker)
     for number in range(10):
@@ -225,7 +225,7 @@ def test_a_power_cut_that_loses_numbers_does_not_save_them_from_a_later_drop(wor
         assert list(engine.scan(b"a", b"b")) == []
 
 
-def test_damage_in_their_range_is_told(worker: HandWorker) -> None:
+def test_corruption_in_the_ingested_range_is_reported(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(compression="none"), worker)
     engine.apply([b"a1"], [b"x" * 50])

@@ -1,4 +1,4 @@
-"""Bytes that a disk cannot read any more count as damaged: they are named, and neither a node nor its worker ends."""
+"""Unreadable sectors are reported as corruption, and they stop neither the node nor its worker."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.storage.test_lsm_corruption import ABSENT, OPTIONS, disk_of, sma
 
 
 def damage_seen(disk: MemoryDisk, expected: State) -> list[str]:
-    """Start and read everything: return the paths of the damage that was met; what is shown must be right."""
+    """Open the engine, check that everything readable is correct, and return the paths of the corrupt files."""
     try:
         engine, _ = opened(disk, OPTIONS)
     except CorruptionError as error:
@@ -33,7 +33,7 @@ def damage_seen(disk: MemoryDisk, expected: State) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", ["log", "table", "manifest"])
-def test_any_byte_that_cannot_be_read_is_named_or_not_needed(kind: str) -> None:
+def test_any_unreadable_byte_is_reported_or_not_needed(kind: str) -> None:
     files, expected = small_directory()
     found = 0
     for name in [name for name in files if name.startswith(kind)]:
@@ -46,7 +46,7 @@ def test_any_byte_that_cannot_be_read_is_named_or_not_needed(kind: str) -> None:
     assert found > 100
 
 
-def test_a_compaction_leaves_a_table_that_cannot_be_read_in_each_life() -> None:
+def test_compaction_skips_an_unreadable_table_after_every_restart() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, replace(TINY, level0_runs=3))
     for first in range(3):
@@ -70,7 +70,7 @@ def test_a_compaction_leaves_a_table_that_cannot_be_read_in_each_life() -> None:
         engine, worker = opened(disk, replace(TINY, level0_runs=3))
 
 
-def test_a_blank_file_that_cannot_be_read_is_not_used_and_costs_nothing() -> None:
+def test_unreadable_spare_segment_is_unused_and_harmless() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])
@@ -88,7 +88,7 @@ def test_a_blank_file_that_cannot_be_read_is_not_used_and_costs_nothing() -> Non
     assert dict(opened(disk.kill(), OPTIONS)[0].scan(LOWEST, HIGHEST)) == {b"a": b"1", b"b": b"2", b"c": b"3"}
 
 
-def test_a_segment_that_cannot_be_read_is_flushed_from_memory() -> None:
+def test_unreadable_segment_is_flushed_from_memory() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])

@@ -1,4 +1,4 @@
-"""Damaged files of the log-structured engine: each flipped byte is named or harmless, and no wrong value is served."""
+"""Corrupt files in the LSM engine: each flipped byte is reported or harmless, and no wrong value is served."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Seen = tuple[object, ...]
 
 
 def small_directory() -> tuple[Contents, State]:
-    """Return the files of an engine with tables in two levels, a hidden range and a sealed log, and what it holds."""
+    """Return the files and the data of an engine with tables in two levels, a hidden range and a sealed log."""
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     for first in (0, 2):
@@ -32,7 +32,7 @@ def small_directory() -> tuple[Contents, State]:
     engine.apply([b"b/1", b"b/22"], [b"", b"long" * 12])
     engine.purge([b"a/3"])
     engine.flush()
-    # Flushed, and its segment swept; the compaction that is to follow never ends.
+    # The memtable is flushed and its segment is deleted. The following compaction never finishes.
     assert worker.work()
     assert worker.work()
     engine.drop_range(b"a/4", b"a/5")
@@ -59,7 +59,7 @@ def disk_of(files: Contents) -> MemoryDisk:
 
 
 def look(disk: MemoryDisk, expected: State) -> Seen:
-    """Start on ``disk`` and read everything: say what was damaged; what is shown must be right."""
+    """Open ``disk``, check that everything readable is correct, and report the corruption found."""
     before = contents(disk)
     try:
         engine, _ = opened(disk, OPTIONS)
@@ -84,14 +84,14 @@ def look(disk: MemoryDisk, expected: State) -> Seen:
 
 
 def check_place(error: CorruptionError, files: Contents) -> None:
-    # A file that is missing is named too.
+    # A missing file is also reported.
     assert 0 <= error.offset <= len(files.get(error.path, b""))
     assert f"{error.path} at byte {error.offset}" in str(error)
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
 @pytest.mark.parametrize("kind", ["log", "table", "manifest"])
-def test_any_flipped_byte_is_named_or_harmless_at_each_start(kind: str, mask: int) -> None:
+def test_any_flipped_byte_is_reported_or_harmless_at_each_start(kind: str, mask: int) -> None:
     files, expected = small_directory()
     found = 0
     for name in [name for name in files if name.startswith(kind)]:
@@ -101,13 +101,13 @@ def test_any_flipped_byte_is_named_or_harmless_at_each_start(kind: str, mask: in
             disk = disk_of({**files, name: bytes(data)})
             seen = look(disk, expected)
             again = look(disk, expected)
-            # A start after one that went well may have dropped what was damaged and not needed.
+            # After one successful start, corrupt data that were not needed may have been dropped.
             assert again in (seen, ())
             found += seen != ()
     assert found > 100
 
 
-def test_flipped_byte_of_a_table_is_found_in_every_place() -> None:
+def test_flipped_byte_of_a_table_is_detected_at_every_offset() -> None:
     files, expected = small_directory()
     for name in [name for name in files if name.startswith("table-")]:
         for offset in range(len(files[name])):
@@ -117,7 +117,7 @@ def test_flipped_byte_of_a_table_is_found_in_every_place() -> None:
 
 
 @pytest.mark.parametrize("kind", ["table", "manifest"])
-def test_file_that_was_cut_anywhere_is_named_or_harmless(kind: str) -> None:
+def test_file_truncated_at_any_offset_is_reported_or_harmless(kind: str) -> None:
     files, expected = small_directory()
     for name in [name for name in files if name.startswith(kind)]:
         for length in range(len(files[name])):
@@ -125,7 +125,7 @@ def test_file_that_was_cut_anywhere_is_named_or_harmless(kind: str) -> None:
             assert look(disk, expected) in (look(disk, expected), ())
 
 
-def test_missing_table_or_segment_is_named() -> None:
+def test_missing_table_or_segment_is_reported() -> None:
     files, expected = small_directory()
     for name in files:
         left = {other: data for other, data in files.items() if other != name}
@@ -136,7 +136,7 @@ def test_missing_table_or_segment_is_named() -> None:
 
 
 @pytest.mark.parametrize("mask", [0x01, 0xFF])
-def test_work_on_damaged_blocks_serves_nothing_wrong_and_goes_on(mask: int) -> None:
+def test_maintenance_continues_on_corrupt_blocks_and_serves_no_wrong_data(mask: int) -> None:
     files, expected = small_directory()
     for name in [name for name in files if name.startswith("table-")]:
         for offset in range(0, len(files[name]), 3):
@@ -155,7 +155,7 @@ def test_work_on_damaged_blocks_serves_nothing_wrong_and_goes_on(mask: int) -> N
             look(disk, {**expected, b"new": b"1"})
 
 
-def test_flush_of_a_segment_that_has_rotted_writes_what_is_in_memory() -> None:
+def test_corrupt_segment_is_flushed_from_memory() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk)
     engine.apply([b"a", b"b"], [b"1", b"2"])
@@ -167,7 +167,7 @@ def test_flush_of_a_segment_that_has_rotted_writes_what_is_in_memory() -> None:
     assert state_of(opened(disk.kill())[0]) == {b"a": b"1", b"b": b"2"}
 
 
-def test_flush_of_a_segment_that_is_gone_writes_what_is_in_memory() -> None:
+def test_missing_segment_is_flushed_from_memory() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk)
     engine.apply([b"a"], [b"1"])
@@ -177,7 +177,7 @@ def test_flush_of_a_segment_that_is_gone_writes_what_is_in_memory() -> None:
     assert state_of(opened(disk.kill())[0]) == {b"a": b"1"}
 
 
-def test_damaged_header_of_the_empty_segment_behind_a_flush_is_left_as_it_is() -> None:
+def test_corrupt_header_of_the_empty_segment_after_a_flush_is_left_unchanged() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk)
     engine.apply([b"a"], [b"1"])
@@ -190,7 +190,7 @@ def test_damaged_header_of_the_empty_segment_behind_a_flush_is_left_as_it_is() -
     assert "log-00000002" in disk.list()
 
 
-def test_leftover_beside_a_damaged_table_is_not_in_the_way() -> None:
+def test_leftover_file_beside_a_corrupt_table_is_harmless() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     for key in (b"a", b"z"):
@@ -207,7 +207,7 @@ def test_leftover_beside_a_damaged_table_is_not_in_the_way() -> None:
     assert engine.multi_get([b"y", b"z"]) == [b"2", b"1"]
 
 
-def test_what_failed_jobs_write_beside_a_damaged_table_goes() -> None:
+def test_output_of_failed_jobs_is_removed_despite_a_corrupt_table() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])
@@ -226,7 +226,7 @@ def test_what_failed_jobs_write_beside_a_damaged_table_goes() -> None:
 
 
 @pytest.mark.parametrize("place", [0, -1])
-def test_dropped_range_of_a_damaged_table_is_damaged_no_more(place: int) -> None:
+def test_dropping_a_range_of_a_corrupt_table_clears_its_corruption(place: int) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a", b"b", b"c"], [b"1", b"2", b"3"])
@@ -242,7 +242,7 @@ def test_dropped_range_of_a_damaged_table_is_damaged_no_more(place: int) -> None
 
 
 @pytest.mark.parametrize("kind", ["table", "manifest"])
-def test_newer_version_is_refused_and_changes_nothing(kind: str) -> None:
+def test_newer_version_is_rejected_and_changes_nothing(kind: str) -> None:
     files, _ = small_directory()
     name = next(name for name in files if name.startswith(kind))
     start = len(files[name]) - 72 if kind == "table" else 0
@@ -277,7 +277,7 @@ def table_names(disk: MemoryDisk) -> list[str]:
     return [name for name in disk.list() if name.startswith("table-")]
 
 
-def test_table_that_cannot_be_opened_is_damage_to_an_explanation_too() -> None:
+def test_explain_reports_an_unopenable_table_as_corruption() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a", b"c"], [b"1", b"2"])
@@ -292,7 +292,7 @@ def test_table_that_cannot_be_opened_is_damage_to_an_explanation_too() -> None:
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
-def test_level_0_stays_shallow_above_a_damaged_table(is_gone: bool) -> None:
+def test_level_0_stays_shallow_above_a_corrupt_table(is_gone: bool) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
 
@@ -315,7 +315,7 @@ def test_level_0_stays_shallow_above_a_damaged_table(is_gone: bool) -> None:
     assert engine.multi_get([b"000", b"099"]) == [b"39", b"39"]
 
 
-def test_many_damaged_tables_keep_no_writer_waiting() -> None:
+def test_many_corrupt_tables_do_not_stall_writes() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, replace(OPTIONS, level0_runs=1000))
     for number in range(120):
@@ -335,7 +335,7 @@ def test_many_damaged_tables_keep_no_writer_waiting() -> None:
     assert engine.multi_get([b"000", b"099"]) == [b"119", b"119"]
 
 
-def test_start_that_was_cut_short_beside_a_damaged_table_can_be_made_again() -> None:
+def test_interrupted_start_with_a_corrupt_table_can_be_repeated() -> None:
     options = EngineOptions(memory_bytes=1 << 20, segment_bytes=4096)
     disk = MemoryDisk()
     engine, worker = opened(disk, options)
@@ -363,7 +363,7 @@ def test_start_that_was_cut_short_beside_a_damaged_table_can_be_made_again() -> 
         disk = disk.kill()
 
 
-def test_an_error_of_a_damaged_table_holds_nothing_of_earlier_reads() -> None:
+def test_corrupt_table_traceback_does_not_grow_with_each_read() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])

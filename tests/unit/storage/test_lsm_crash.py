@@ -1,6 +1,6 @@
-"""Power cuts and kills at every step of the log-structured engine: nothing acknowledged is lost, nothing stays behind.
+"""Power cuts and kills at every step of the LSM engine lose no acknowledged write and leave no stray files.
 
-A step is a change of the disk: a worker's job has as many as the engine itself, so it is cut in its middle too.
+A step is one change to the disk. The steps of worker jobs count too, so jobs are also interrupted midway.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def kill(disk: MemoryDisk, random: Random) -> MemoryDisk:
 
 
 def images_of_a_start(disk: MemoryDisk, *, seeds: int) -> list[MemoryDisk]:
-    """Return what power cuts after each step of a start on ``disk`` may leave."""
+    """Return the disk images that a power cut may leave after each step of a start on ``disk``."""
     images: list[MemoryDisk] = []
 
     def cut() -> None:
@@ -52,7 +52,7 @@ def images_of_a_start(disk: MemoryDisk, *, seeds: int) -> list[MemoryDisk]:
 
 
 class Cuts:
-    """Steps of a workload with cuts after each change of its disk."""
+    """Runs a workload and simulates a power cut after each change to its disk."""
 
     def __init__(self, workload: Workload, *, images: int, cut: Cut = power_cut) -> None:
         self.workload = workload
@@ -64,7 +64,7 @@ class Cuts:
         workload.disk.on_step = self._check_images
 
     def run(self, steps: int, *, restarts: float = 0.0) -> None:
-        """Take ``steps``, and with a probability of ``restarts`` each go on with what a cut left."""
+        """Run ``steps`` steps. After each, continue from a crash image with probability ``restarts``."""
         for _ in range(steps):
             self.workload.step()
             if self.random.random() < restarts:
@@ -87,7 +87,7 @@ class Cuts:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_every_image_of_a_power_cut_shows_a_prefix_with_all_that_was_acknowledged(seed: int) -> None:
+def test_every_power_cut_image_holds_a_prefix_with_all_acknowledged_writes(seed: int) -> None:
     cuts = Cuts(Workload(seed), images=3)
     while cuts.witness.images < 640:
         cuts.run(20, restarts=0.04)
@@ -95,7 +95,7 @@ def test_every_image_of_a_power_cut_shows_a_prefix_with_all_that_was_acknowledge
     assert cuts.totals["compactions"] > 0
 
 
-def test_power_cut_while_a_new_manifest_is_begun_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_cut_during_manifest_rotation_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus_storage.lsm.catalog._MANIFEST_BYTES", 200)
     workload = Workload(100)
     cuts = Cuts(workload, images=2)
@@ -121,7 +121,7 @@ def test_power_cut_in_the_start_after_a_kill_loses_nothing() -> None:
         workload.step()
 
 
-def test_segments_of_a_node_that_is_killed_again_and_again_do_not_pile_up() -> None:
+def test_repeated_kills_do_not_accumulate_segments() -> None:
     disk = MemoryDisk()
     for life in range(100):
         engine, worker = opened(disk, EngineOptions())
@@ -133,7 +133,7 @@ def test_segments_of_a_node_that_is_killed_again_and_again_do_not_pile_up() -> N
     assert len(state_of(opened(disk, EngineOptions())[0])) == 100
 
 
-def test_a_manifest_that_begins_with_much_is_not_begun_anew_at_each_edit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manifest_with_a_large_initial_state_is_not_rotated_on_every_edit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus_storage.lsm.catalog._MANIFEST_BYTES", 200)
     disk = MemoryDisk()
     engine, worker = opened(disk, EngineOptions(level0_runs=100))
@@ -145,7 +145,7 @@ def test_a_manifest_that_begins_with_much_is_not_begun_anew_at_each_edit(monkeyp
     assert max(name for name in disk.list() if name.startswith("manifest-")) < "manifest-00000010"
 
 
-def test_unsynced_edit_of_a_killed_process_is_made_durable_before_the_log_goes() -> None:
+def test_unsynced_edit_of_a_killed_process_is_synced_before_the_log_is_deleted() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk)
     engine.apply([b"a"], [b"1"])
@@ -158,7 +158,7 @@ def test_unsynced_edit_of_a_killed_process_is_made_durable_before_the_log_goes()
             assert state_of(opened(image)[0]) == {b"a": b"1"}
 
 
-def test_what_a_start_after_a_kill_shows_survives_a_power_cut() -> None:
+def test_state_recovered_after_a_kill_survives_a_power_cut() -> None:
     disk, kills = MemoryDisk(), list[MemoryDisk]()
     engine, _ = opened(disk)
     disk.on_step = lambda: kills.append(disk.kill())
@@ -214,11 +214,11 @@ def test_dropped_range_is_not_gone_before_its_record_is_durable(sync: SyncPolicy
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_nothing_that_a_full_disk_refused_comes_back_after_a_crash(seed: int) -> None:
+def test_writes_rejected_by_a_full_disk_do_not_reappear_after_a_crash(seed: int) -> None:
     workload = Workload(600 + seed)
     cuts = Cuts(workload, images=2)
     for _ in range(12):
-        # No work meanwhile for the worker: what it meets on a full disk has tests of its own.
+        # The worker gets no jobs meanwhile, because other tests cover its behaviour on a full disk.
         workload.disk.capacity_bytes = used_bytes(workload.disk) + cuts.random.choice((0, 1, 50, 700))
         for _ in range(6):
             workload.step(maintains=False)
@@ -240,7 +240,7 @@ def test_power_cut_in_the_first_start_leaves_an_empty_engine() -> None:
             assert (state_of(engine), engine.applied_lsn) == ({}, 0)
 
 
-def test_taking_over_the_memory_engines_directory_may_be_cut_anywhere() -> None:
+def test_migration_from_the_memory_engine_may_be_interrupted_at_any_step() -> None:
     disk, images = MemoryDisk(), list[MemoryDisk]()
     for _ in range(3):
         old = open_engine(disk, EngineOptions(segment_bytes=4096, rewrite_ratio=2))
@@ -263,7 +263,7 @@ def test_taking_over_the_memory_engines_directory_may_be_cut_anywhere() -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_log_that_is_replayed_over_the_tables_it_became_changes_nothing(seed: int) -> None:
+def test_replaying_an_already_flushed_log_changes_nothing(seed: int) -> None:
     workload = Workload(700 + seed)
     for _ in range(120):
         workload.step(maintains=False)
@@ -276,7 +276,7 @@ def test_log_that_is_replayed_over_the_tables_it_became_changes_nothing(seed: in
     engine.commit()
     settle(engine, worker)
     engine.close()
-    # Segments that a flush has made superfluous and that came back: their names' removal was not durable.
+    # Segments that a flush made obsolete reappear, because their deletion was not durable.
     for name in before.list():
         if name.startswith("log-") and name not in disk.files:
             disk.files[name] = before.files[name].copy_to(disk)

@@ -1,4 +1,4 @@
-"""Flush and compaction on a full disk: nothing is lost, nothing is fatal, and all goes on when there is space again."""
+"""Flushes and compactions on a full disk lose no data, are not fatal, and resume when space is available."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPTIONS = EngineOptions(memory_bytes=1 << 20, level0_runs=2, compression="none")
 
 
 def filled(*, flushes: int) -> tuple[MemoryDisk, Clock, LsmEngine, LateWorker, State]:
-    """Return an engine with as many tables above each other, and what it holds."""
+    """Return an engine with the given number of overlapping tables, and its data."""
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, OPTIONS, clock)
     state: State = {}
@@ -54,7 +54,7 @@ def make_room(disk: MemoryDisk, clock: Clock, engine: LsmEngine) -> None:
 
 
 @pytest.mark.parametrize("room", ROOMS)
-def test_flush_on_a_full_disk_is_tried_again_when_there_is_space(room: int) -> None:
+def test_flush_on_a_full_disk_is_retried_when_there_is_space(room: int) -> None:
     disk, clock, engine, worker, _ = filled(flushes=0)
     engine.apply([b"a"], [b"1" * 200])
     engine.flush()
@@ -72,7 +72,7 @@ def test_flush_on_a_full_disk_is_tried_again_when_there_is_space(room: int) -> N
     check_tidy(disk, engine)
 
 
-def test_install_that_fails_rests_until_somebody_looks_again() -> None:
+def test_failed_install_is_not_retried_until_the_next_poll() -> None:
     for room in range(0, 600, 10):
         disk, _, engine, worker, _ = filled(flushes=0)
         engine.apply([b"a"], [b"1"])
@@ -83,7 +83,7 @@ def test_install_that_fails_rests_until_somebody_looks_again() -> None:
 
 
 @pytest.mark.parametrize("room", ROOMS)
-def test_compaction_on_a_full_disk_is_tried_again_when_there_is_space(room: int) -> None:
+def test_compaction_on_a_full_disk_is_retried_when_there_is_space(room: int) -> None:
     disk, clock, engine, worker, state = filled(flushes=2)
     fill(disk, room)
     for _ in range(3):
@@ -100,7 +100,7 @@ def test_compaction_on_a_full_disk_is_tried_again_when_there_is_space(room: int)
     check_tidy(disk, engine)
 
 
-def test_compaction_that_finds_no_room_does_not_fill_the_disk_all_the_time() -> None:
+def test_compaction_without_space_does_not_keep_filling_the_disk() -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, OPTIONS, clock)
     for number in range(2):
@@ -116,7 +116,7 @@ def test_compaction_that_finds_no_room_does_not_fill_the_disk_all_the_time() -> 
     assert 1 <= engine.stats()["maintenance_failures"] <= 3
 
 
-def test_move_on_a_full_disk_is_tried_again_when_there_is_space() -> None:
+def test_move_on_a_full_disk_is_retried_when_there_is_space() -> None:
     disk, clock, engine, worker, state = filled(flushes=1)
     fill(disk, 0)
     engine.compact()
@@ -128,7 +128,7 @@ def test_move_on_a_full_disk_is_tried_again_when_there_is_space() -> None:
 
 
 @pytest.mark.parametrize("room", ROOMS)
-def test_drop_on_a_full_disk_happens_or_does_not(room: int) -> None:
+def test_drop_on_a_full_disk_is_atomic(room: int) -> None:
     disk, clock, engine, worker, state = filled(flushes=2)
     fill(disk, room)
     try:
@@ -182,7 +182,7 @@ def test_start_on_a_full_disk_reads_everything_and_writes_when_there_is_space(ro
     check_tidy(disk, engine)
 
 
-def test_first_start_on_a_full_disk_is_followed_by_others() -> None:
+def test_engine_restarts_after_a_first_start_on_a_full_disk() -> None:
     disk = MemoryDisk()
     disk.capacity_bytes = 30
     for _ in range(2):
@@ -210,7 +210,7 @@ def test_failing_disk_stops_the_engine_in_the_middle_of_maintenance() -> None:
             clock.now_s += 60
             engine.purge([b"k1"])
             engine.flush()
-            # The flush, then its segment is removed, then all is compacted.
+            # The flush runs first, then its segment is removed, and then everything is compacted.
             engine.compact()
             for _ in range(jobs_before):
                 worker.work()
@@ -222,7 +222,7 @@ def test_failing_disk_stops_the_engine_in_the_middle_of_maintenance() -> None:
                 engine.get(b"k")
 
 
-def test_start_on_a_full_disk_reads_where_groups_have_to_be_carried_over() -> None:
+def test_start_on_a_full_disk_serves_reads_when_raft_logs_need_carrying_over() -> None:
     options = replace(OPTIONS, segment_bytes=4096)
     disk = MemoryDisk()
     engine, _ = opened(disk, options)
@@ -237,7 +237,7 @@ def test_start_on_a_full_disk_reads_where_groups_have_to_be_carried_over() -> No
         assert (again.get(b"k000"), again.raft_log.last_index(7)) == (bytes(8000), 20)
 
 
-def test_flush_that_has_no_room_for_what_groups_carry_over_is_not_repeated_at_each_look() -> None:
+def test_flush_without_space_for_raft_carry_over_is_not_retried_on_every_poll() -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, OPTIONS, clock)
     engine.raft_log.append(7, 1, [1] * 50, [bytes(4000)] * 50)
@@ -255,7 +255,7 @@ def test_flush_that_has_no_room_for_what_groups_carry_over_is_not_repeated_at_ea
 
 
 @pytest.mark.parametrize("number", [EMFILE, ENFILE])
-def test_job_that_may_open_no_more_files_is_tried_again(number: int) -> None:
+def test_job_that_runs_out_of_file_descriptors_is_retried(number: int) -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, OPTIONS, clock)
     engine.apply([b"a"], [b"1"])
@@ -267,7 +267,7 @@ def test_job_that_may_open_no_more_files_is_tried_again(number: int) -> None:
     assert engine.stats()["flushes"] == 1
 
 
-def test_writes_are_refused_while_what_waits_takes_all_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_are_rejected_while_unflushed_data_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
@@ -291,7 +291,7 @@ def test_writes_are_refused_while_what_waits_takes_all_the_memory(monkeypatch: p
     assert len(state_of(engine)) == count + 1
 
 
-def test_a_crowded_engine_with_groups_goes_on_when_the_worker_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_engine_with_raft_groups_resumes_when_the_worker_does(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
     engine, worker = opened(MemoryDisk(), OPTIONS)
     engine.raft_log.save_hard_state(7, HardState(3, 2))

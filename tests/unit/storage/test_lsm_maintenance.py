@@ -1,4 +1,4 @@
-"""Flush, compaction and dropped ranges of the log-structured engine: facts one at a time."""
+"""Flushes, compactions and dropped ranges in the LSM engine."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ def test_flushed_data_are_read_from_tables_after_a_restart() -> None:
     assert engine.multi_get([b"c", b"b", b"a", b"x"]) == [b"1", b"1", b"0", None]
 
 
-def test_flush_takes_the_log_it_covers_away() -> None:
+def test_flush_deletes_the_log_segments_it_covers() -> None:
     disk, engine, _ = flushed((b"a",))
     assert segments(disk) == ["log-00000002"]
     assert engine.stats()["log_segments"] == 1
 
 
-def test_purged_key_stays_gone_over_older_tables() -> None:
+def test_purged_key_stays_deleted_despite_older_tables() -> None:
     disk, engine, worker = flushed((b"a", b"b"))
     engine.purge([b"a"])
     engine.flush()
@@ -100,7 +100,7 @@ def test_purge_of_everything_leaves_no_table() -> None:
     assert state_of(engine) == {}
 
 
-def test_stored_bytes_of_the_mark_are_a_record() -> None:
+def test_value_equal_to_the_tombstone_marker_is_stored_as_a_record() -> None:
     record = b"\0kvbus removed\0"
     disk, engine, worker = flushed((b"a",))
     put(engine, b"b", record=record)
@@ -113,7 +113,7 @@ def test_stored_bytes_of_the_mark_are_a_record() -> None:
     assert state_of(again)[b"b"] == record
 
 
-def test_drop_in_the_middle_of_a_compaction_holds_for_what_it_writes() -> None:
+def test_drop_during_a_compaction_applies_to_its_output() -> None:
     disk, engine, worker = flushed((b"a", b"c"), (b"b", b"d"))
     engine.compact()
     worker.do()
@@ -128,7 +128,7 @@ def test_drop_in_the_middle_of_a_compaction_holds_for_what_it_writes() -> None:
     assert state_of(engine) == {b"a": b"0", b"b": b"new", b"d": b"1"}
 
 
-def test_drop_in_the_middle_of_a_flush_holds_for_what_it_writes() -> None:
+def test_drop_during_a_flush_applies_to_its_output() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, PLAIN)
     put(engine, b"a", b"b", b"c")
@@ -155,7 +155,7 @@ def test_range_that_ends_before_it_starts_drops_nothing() -> None:
     assert engine.stats()["keys"] == 5
 
 
-def test_scan_goes_on_over_tables_that_a_compaction_has_removed() -> None:
+def test_scan_continues_over_tables_that_a_compaction_has_removed() -> None:
     disk, engine, worker = flushed((b"a", b"c"), (b"b", b"d"))
     engine, worker = opened(disk.kill(), PLAIN)
     found = engine.scan(LOWEST, HIGHEST)
@@ -167,7 +167,7 @@ def test_scan_goes_on_over_tables_that_a_compaction_has_removed() -> None:
     assert [first, *found] == [(b"a", b"0"), (b"b", b"1"), (b"c", b"0"), (b"d", b"1")]
 
 
-def test_scan_shows_a_range_that_was_dropped_after_its_call() -> None:
+def test_scan_still_sees_a_range_dropped_after_it_started() -> None:
     disk, _, _ = flushed((b"a", b"c", b"e"))
     engine, _ = opened(disk.kill(), PLAIN)
     put(engine, b"b")
@@ -176,7 +176,7 @@ def test_scan_shows_a_range_that_was_dropped_after_its_call() -> None:
     assert [key for key, _ in found] == [b"a", b"b", b"c", b"e"]
 
 
-def test_dead_worker_leaves_nothing_and_the_job_is_done_again() -> None:
+def test_dead_worker_leaves_no_files_and_its_job_is_retried() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, PLAIN)
     put(engine, b"a")
@@ -189,7 +189,7 @@ def test_dead_worker_leaves_nothing_and_the_job_is_done_again() -> None:
     assert engine.stats()["tables"] == 1
 
 
-def test_result_that_comes_after_the_close_changes_nothing() -> None:
+def test_job_result_after_close_is_ignored() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, PLAIN)
     put(engine, b"a")
@@ -255,7 +255,7 @@ def test_log_bytes_are_those_on_disk_after_a_start_that_flushes() -> None:
     assert engine.stats()["log_bytes"] == sum(sizes)
 
 
-def test_compaction_rests_for_its_share_of_time() -> None:
+def test_compaction_pauses_to_stay_within_its_time_share() -> None:
     clock = Clock()
     options = replace(TINY, compaction_bytes_s=1024)
     engine, worker = opened(MemoryDisk(), options, clock)
@@ -269,7 +269,7 @@ def test_compaction_rests_for_its_share_of_time() -> None:
     assert engine.compact_due()
 
 
-def test_files_that_a_dead_worker_did_not_remove_go_with_the_next_sweep() -> None:
+def test_next_sweep_removes_files_left_by_a_dead_worker() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, PLAIN)
     put(engine, b"a")
@@ -282,7 +282,7 @@ def test_files_that_a_dead_worker_did_not_remove_go_with_the_next_sweep() -> Non
     assert segments(disk) == ["log-00000003"]
 
 
-def test_worker_that_takes_no_job_is_asked_again() -> None:
+def test_job_that_the_worker_rejects_is_resubmitted() -> None:
     class Refusing(LateWorker):
         refuses = True
 
@@ -303,7 +303,7 @@ def test_worker_that_takes_no_job_is_asked_again() -> None:
     assert engine.stats()["flushes"] == 1
 
 
-def test_age_counts_for_what_a_start_found_in_the_log() -> None:
+def test_segment_age_limit_applies_to_the_recovered_log() -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, _ = opened(disk, PLAIN)
     put(engine, b"a")
@@ -315,7 +315,7 @@ def test_age_counts_for_what_a_start_found_in_the_log() -> None:
     assert engine.stats()["memtable_bytes"] == 0
 
 
-def test_space_of_dropped_keys_is_given_back() -> None:
+def test_space_of_dropped_keys_is_reclaimed() -> None:
     options = replace(PLAIN, level0_runs=2)
     many = tuple(b"%05d" % key for key in range(1000))
 
@@ -343,7 +343,7 @@ def test_space_of_dropped_keys_is_given_back() -> None:
     assert engine.stats()["table_bytes"] == 0
 
 
-def test_reads_of_a_snapshot_count_as_all_reads_do() -> None:
+def test_snapshot_reads_are_counted_like_other_reads() -> None:
     disk, _, _ = flushed((b"a",))
     engine, _ = opened(disk.kill(), PLAIN)
     engine.snapshot().get(b"a")
@@ -365,7 +365,7 @@ def test_a_range_that_is_dropped_is_compacted_away_once() -> None:
     assert engine.stats()["compactions"] == before + 1
 
 
-def test_a_table_that_only_moves_goes_down_all_levels_in_one_edit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trivial_move_crosses_all_levels_in_one_edit(monkeypatch: pytest.MonkeyPatch) -> None:
     edits: list[Edit] = []
     install = Catalog.install
 
@@ -384,7 +384,7 @@ def test_a_table_that_only_moves_goes_down_all_levels_in_one_edit(monkeypatch: p
     assert list(state_of(engine)) == keys
 
 
-def test_a_job_that_fails_takes_its_tables_back_though_a_table_is_damaged() -> None:
+def test_failed_job_removes_its_output_despite_a_corrupt_table() -> None:
     options = replace(PLAIN, compression="none")
     disk, engine, worker = flushed((b"a",))
     engine.close()

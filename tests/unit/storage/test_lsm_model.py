@@ -1,4 +1,4 @@
-"""The log-structured engine against a dict: whatever is done in whatever order, it shows what the dict holds."""
+"""Model-based test: after any sequence of operations, the LSM engine holds the same data as a dict."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ records = st.one_of(st.binary(max_size=4), st.sampled_from((b"r" * 40, b"\0kvbus
 
 
 class EngineMachine(RuleBasedStateMachine):
-    """An engine, its worker, its disk and its clock; ``shown`` is what reads see, ``safe`` what a crash leaves."""
+    """An engine with its worker, disk and clock. ``shown`` is the readable state, and ``safe`` is the durable state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class EngineMachine(RuleBasedStateMachine):
         if self._accepts(self.engine.flush):
             self.safe = self.shown
 
-    # What maintenance meets on a full disk has tests of its own.
+    # Other tests cover maintenance on a full disk.
     @precondition(lambda self: self.disk.capacity_bytes is None)
     @rule(times=st.integers(1, 4))
     def work(self, times: int) -> None:
@@ -169,14 +169,14 @@ class EngineMachine(RuleBasedStateMachine):
             check_tidy(disk, self.engine)
 
     def _accepts(self, act: Callable[[], object]) -> bool:
-        """Say whether ``act`` did what it should; a full disk takes back what was not committed."""
+        """Return whether ``act`` succeeded. A full disk rolls back uncommitted writes."""
         before = self.engine.applied_lsn
         try:
             act()
         except ReadOnly:
             assert self.engine.stats()["read_only"]
             if self.engine.durable_lsn >= before:
-                # A drop commits first what came before it, and there may be room for that alone.
+                # A drop first commits the preceding writes, and there may be space only for those.
                 self.safe = self.shown
             elif self.engine.applied_lsn == self.engine.durable_lsn:
                 self.shown = self.safe
@@ -189,7 +189,7 @@ TestEngineMachine.settings = settings(max_examples=60, stateful_step_count=40, d
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_long_work_with_restarts_shows_what_was_written(seed: int) -> None:
+def test_long_workload_with_restarts_preserves_all_writes(seed: int) -> None:
     workload = Workload(seed)
     compactions = deepest = 0
     for step in range(960):

@@ -1,4 +1,4 @@
-"""What an engine does when room or descriptors run out in the middle of something, and come back."""
+"""The LSM engine when disk space or file descriptors run out during an operation and later become available."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OPTIONS = EngineOptions(memory_bytes=1 << 20, compression="none")
 
 
 def closed_without_a_next_segment() -> tuple[MemoryDisk, Clock, LsmEngine, LateWorker]:
-    """Return an engine with a frozen memtable, on a disk that had no room for the segment behind it and has again."""
+    """Return an engine with a frozen memtable, whose disk was temporarily too full for the next segment."""
     for room in range(40, 200):
         disk, clock = MemoryDisk(), Clock()
         engine, worker = opened(disk, OPTIONS, clock)
@@ -49,7 +49,7 @@ def test_an_idle_engine_flushes_when_there_is_room_for_a_segment_again() -> None
     check_tidy(disk, engine)
 
 
-def test_a_crowded_engine_writes_again_when_there_is_room_for_a_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_engine_accepts_writes_once_there_is_space_for_a_segment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
     keys, records = [b"k%d" % number for number in range(11)], [bytes(100_000)] * 11
     for room in range(1_100_100, 1_100_600, 10):
@@ -118,7 +118,7 @@ def test_an_engine_without_descriptors_leaves_no_tables_behind(monkeypatch: pyte
     check_tidy(disk, engine)
 
 
-def test_an_edit_counts_though_there_is_no_room_for_the_guards_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edit_is_applied_even_without_space_for_its_guards(monkeypatch: pytest.MonkeyPatch) -> None:
     options = replace(OPTIONS, memory_bytes=1 << 23, level0_runs=2, guard_bytes=1024, table_bytes=1024)
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, options, clock)
@@ -147,7 +147,7 @@ def test_an_edit_counts_though_there_is_no_room_for_the_guards_behind_it(monkeyp
     assert state_of(engine) == dict.fromkeys(keys, b"3" * 50)
 
 
-def test_writes_go_on_in_the_next_segment_where_one_may_not_grow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_continue_in_a_new_segment_when_a_file_cannot_grow(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, OPTIONS, clock)
     append = CommitLog.append
@@ -182,7 +182,7 @@ def test_writes_go_on_in_the_next_segment_where_one_may_not_grow(monkeypatch: py
     assert state_of(engine) == state_of(opened(disk.kill(), OPTIONS)[0]) == written
 
 
-def test_writers_are_told_what_is_in_the_way_now() -> None:
+def test_write_error_reports_the_current_cause() -> None:
     disk, clock = MemoryDisk(), Clock()
     log = CommitLog(disk, OPTIONS, recover_log(disk, 1, lambda record, segment: None), clock=clock, on_sync=None)
     full = OSError(ENOSPC, "No space left on device")

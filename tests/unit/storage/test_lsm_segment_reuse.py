@@ -1,4 +1,4 @@
-"""The log's next segment out of one that is flushed: blank before it is used again, and never missed."""
+"""Recycling of flushed log segments: a spare segment is zeroed before reuse, and the log works without one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SPARE = "log-00000003"
 
 
 def flushed(options: EngineOptions = OPTIONS) -> tuple[MemoryDisk, LsmEngine, LateWorker]:
-    """Return an engine that has flushed its first segment and writes the second one."""
+    """Return an engine that has flushed its first segment and is writing the second."""
     disk = MemoryDisk()
     engine, worker = opened(disk, options)
     put(engine, b"a")
@@ -38,7 +38,7 @@ def put(engine: LsmEngine, key: bytes) -> None:
     engine.commit()
 
 
-def test_a_flushed_segment_is_blanked_and_becomes_the_next_one() -> None:
+def test_flushed_segment_is_zeroed_and_reused_as_the_next_one() -> None:
     disk, engine, worker = flushed()
     spare = disk.files[SPARE]
     assert not bytes(spare.data).strip(b"\0")
@@ -46,7 +46,7 @@ def test_a_flushed_segment_is_blanked_and_becomes_the_next_one() -> None:
     syncs = disk.syncs
     engine.flush()
     assert disk.files[SPARE] is spare
-    # The segment before it was synced by its commit, and the new name long ago.
+    # The previous segment was synced by its commit, and the new name was synced earlier.
     assert disk.syncs == syncs + 1
     drain(worker)
     assert "log-00000004" in disk.files
@@ -54,8 +54,8 @@ def test_a_flushed_segment_is_blanked_and_becomes_the_next_one() -> None:
     check_tidy(disk, engine)
 
 
-def test_a_crash_at_any_step_shows_all_and_leaves_no_blank_file_behind() -> None:
-    """What stood in the segment before must not come back, whatever of it the power cut has left."""
+def test_crash_at_any_step_keeps_all_data_and_leaves_no_spare_file() -> None:
+    """The segment's old records must not reappear, even if some of them survive the power cut."""
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     random, images = Random(7), 0
@@ -82,7 +82,7 @@ def test_a_crash_at_any_step_shows_all_and_leaves_no_blank_file_behind() -> None
     assert images > 300
 
 
-def test_a_worker_that_dies_over_it_leaves_none_and_the_log_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_death_leaves_no_spare_and_the_log_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
 
@@ -104,8 +104,8 @@ def test_a_worker_that_dies_over_it_leaves_none_and_the_log_goes_on(monkeypatch:
     check_tidy(disk, engine)
 
 
-def test_what_was_interrupted_does_not_blank_the_segment_that_is_written() -> None:
-    """The worker dies with both names in place, and the log takes the new one into use before the second try."""
+def test_interrupted_recycling_does_not_zero_the_active_segment() -> None:
+    """The worker dies while the file has both names, and the log starts using the new name before the retry."""
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     dies = True
@@ -132,14 +132,14 @@ def test_what_was_interrupted_does_not_blank_the_segment_that_is_written() -> No
     check_tidy(disk, engine)
 
 
-def test_the_log_does_not_wait_for_it() -> None:
+def test_log_does_not_wait_for_the_spare() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     put(engine, b"a")
     engine.flush()
     worker.work()
     put(engine, b"b")
-    # The third segment begins before the worker gets to blank the first one for it.
+    # The third segment starts before the worker has zeroed the first one for reuse.
     engine.flush()
     segment = disk.files[SPARE]
     put(engine, b"c")
@@ -149,7 +149,7 @@ def test_the_log_does_not_wait_for_it() -> None:
     check_tidy(disk, engine)
 
 
-def test_a_start_and_a_close_remove_it() -> None:
+def test_start_and_close_remove_the_spare() -> None:
     disk, engine, _ = flushed()
     image = disk.kill()
     assert SPARE in image.files
@@ -160,7 +160,7 @@ def test_a_start_and_a_close_remove_it() -> None:
     assert SPARE not in disk.files
 
 
-def test_a_full_disk_gets_its_room() -> None:
+def test_spare_is_removed_to_free_space_on_a_full_disk() -> None:
     clock, disk = Clock(), MemoryDisk()
     engine, worker = opened(disk, OPTIONS, clock)
     engine.apply([b"a"], [b"a" * 3_000_000])
@@ -178,14 +178,14 @@ def test_a_full_disk_gets_its_room() -> None:
     assert list(state_of(engine)) == [b"a", b"b"]
 
 
-def test_a_log_that_is_not_synced_at_each_commit_needs_none() -> None:
+def test_log_without_fsync_on_commit_needs_no_spare() -> None:
     disk, engine, worker = flushed(replace(OPTIONS, sync="none"))
     settle(engine, worker)
     assert SPARE not in disk.files
 
 
-def test_old_records_behind_new_ones_are_no_part_of_the_log() -> None:
-    """As if no zero had reached the disk: each record's check covers its segment's number."""
+def test_stale_records_after_new_ones_are_not_part_of_the_log() -> None:
+    """Simulate that no zeros reached the disk. Each record's checksum covers its segment number."""
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     for key in (b"a", b"b", b"c", b"d"):
@@ -202,10 +202,8 @@ def test_old_records_behind_new_ones_are_no_part_of_the_log() -> None:
     assert list(state_of(opened(disk.kill(), OPTIONS)[0])) == [b"a", b"b", b"c", b"d", b"e", b"f"]
 
 
-def test_two_interruptions_do_not_blank_the_segment_that_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """On a real file system: a rename between two names of one file does nothing."""
+def test_two_interruptions_do_not_zero_the_active_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This needs a real file system, where a rename between two hard links to one file does nothing."""
     disk, worker = OsDisk(tmp_path), LateWorker()
     engine = open_lsm(disk, OPTIONS, worker)
     put(engine, b"a")
@@ -232,7 +230,7 @@ def test_two_interruptions_do_not_blank_the_segment_that_is_written(
 
 
 def dies_over(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, name: str, act: Callable[[], object]) -> None:
-    """Act, while a call of a method for the file ``name`` kills the worker."""
+    """Run the action, and kill the worker when it calls the given method for the file ``name``."""
     original = getattr(owner, method)
 
     def dying(self: object, *arguments: object, **options: object) -> object:
@@ -246,9 +244,7 @@ def dies_over(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, name: s
 
 
 @pytest.mark.parametrize("number", [EPERM, ENOTSUP, ENOSPC, EMFILE])
-def test_where_no_file_gets_a_second_name_the_engine_works_without(
-    number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_engine_works_without_hard_link_support(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(number, "no")
 
@@ -264,7 +260,7 @@ def test_where_no_file_gets_a_second_name_the_engine_works_without(
     disk.close()
 
 
-def test_a_disk_that_fails_over_it_ends_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_failure_during_recycling_stops_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     put(engine, b"a")
@@ -276,7 +272,7 @@ def test_a_disk_that_fails_over_it_ends_the_engine(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("moment", ["before", "at its end"])
-def test_a_disk_that_is_full_while_it_is_made_gets_its_room(moment: str) -> None:
+def test_disk_full_during_recycling_frees_the_spares_space(moment: str) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"a" * 3_000_000])
@@ -292,7 +288,7 @@ def test_a_disk_that_is_full_while_it_is_made_gets_its_room(moment: str) -> None
     assert used_bytes(disk) < disk.capacity_bytes - 2_900_000
 
 
-def test_a_start_removes_one_that_was_being_made() -> None:
+def test_start_removes_an_unfinished_spare() -> None:
     disk = MemoryDisk()
     disk.create(BLANK_NAME).append(bytes(1000))
     opened(disk, OPTIONS)
@@ -312,7 +308,7 @@ def test_one_large_commit_does_not_make_all_segments_large() -> None:
     assert used_bytes(disk) < 3_020_000
 
 
-def test_a_file_that_holds_something_does_not_become_a_segment() -> None:
+def test_nonblank_file_is_not_reused_as_a_segment() -> None:
     disk = MemoryDisk()
     engine, _ = opened(disk, OPTIONS)
     disk.create("log-00000001").append(b"what is this")
@@ -323,7 +319,7 @@ def test_a_file_that_holds_something_does_not_become_a_segment() -> None:
 
 
 @pytest.mark.parametrize("is_gentle", [False, True])
-def test_a_name_that_an_interrupted_try_has_given_is_made_durable_before_it_counts(is_gentle: bool) -> None:
+def test_link_from_an_interrupted_attempt_is_made_durable_before_use(is_gentle: bool) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
 
@@ -348,8 +344,8 @@ def test_a_name_that_an_interrupted_try_has_given_is_made_durable_before_it_coun
         assert list(state_of(opened(disk.crash(Random(seed)), OPTIONS)[0])) == [b"a", b"b", b"c"]
 
 
-def test_segments_of_about_the_same_size_grow_no_file(tmp_path: Path) -> None:
-    """The zeros ahead of a segment's tail are blanked, too: the next one may be a little larger."""
+def test_segments_of_similar_size_do_not_grow_their_files(tmp_path: Path) -> None:
+    """The zeros beyond a segment's tail are recycled too, so the next segment may be slightly larger."""
     worker = LateWorker()
     with closing(OsDisk(tmp_path)) as disk:
         engine = open_lsm(disk, replace(OPTIONS, memory_bytes=64 << 20), worker)
@@ -363,6 +359,6 @@ def test_segments_of_about_the_same_size_grow_no_file(tmp_path: Path) -> None:
             engine.flush()
             drain(worker)
         engine.close()
-    # The third one is the first that takes a file over.
+    # The third segment is the first to reuse a file.
     assert grown[0] > 600_000
     assert grown[2:] == [0, 0, 0]

@@ -1,6 +1,6 @@
-"""Data and Raft groups in one engine, at random: full disks, workers that die, crashes in the middle of every call.
+"""Randomized test of data and Raft logs in one engine, with full disks, worker deaths and crashes during calls.
 
-Beside the engine stands a model: for each LSN, what reads and each group's log must show once it is the newest one.
+A model records the expected data and the expected log of each group at every LSN.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ GroupView = tuple[HardState, int, int, int, tuple[bytes, ...], int]
 
 @dataclass(frozen=True)
 class Shown:
-    """What an engine shows at one LSN."""
+    """The state of an engine at one LSN."""
 
     state: State
     groups: tuple[GroupView, ...]
 
 
 def groups_of(engine: LsmEngine) -> tuple[GroupView, ...]:
-    """Return all that each group's log says."""
+    """Return the full contents of each group's log."""
     log = engine.raft_log
     found: list[GroupView] = []
     for group in GROUPS:
@@ -45,14 +45,14 @@ def groups_of(engine: LsmEngine) -> tuple[GroupView, ...]:
 
 
 def since(known: GroupView, found: GroupView) -> GroupView:
-    """Return what ``known`` is without the applied entries that ``found`` lacks: they were in memory only."""
+    """Return ``known`` without the applied entries that ``found`` lacks, because those were only in memory."""
     state, first, last, _, entries, applied = known
     gone = min(found[1], applied + 1) - first
     return (state, first + gone, last, found[3], entries[gone:], applied) if gone > 0 else known
 
 
 class Trial:
-    """One engine's life; ``shown`` is the model."""
+    """One run of an engine. ``shown`` is the model."""
 
     def __init__(self, seed: int, sync: SyncPolicy) -> None:
         self.random = Random(seed)
@@ -66,7 +66,7 @@ class Trial:
         self.crashes = 0
 
     def step(self) -> None:
-        """Do one thing, and now and then lose power in its middle."""
+        """Perform one random action, and occasionally cut the power during it."""
         if self.random.random() < 0.15:
             self._cut_power_after(self.random.choice((1, 2, 3, 5, 8, 13)))
         acts = [self._put] * 6 + [self._purge] * 2 + [self._drop] + [self._commit] * 3
@@ -84,7 +84,7 @@ class Trial:
             assert groups_of(self.engine) == self.shown[self.engine.applied_lsn].groups
 
     def restart(self) -> None:
-        """Go on with what a kill or a power cut has left."""
+        """Continue from the disk image that a kill or a power cut left."""
         self.crashes += 1
         capacity = self.disk.capacity_bytes
         self.disk = self.disk.kill() if self.random.random() < 0.4 else self.disk.crash(self.random)
@@ -107,14 +107,14 @@ class Trial:
         self.disk.on_step = count_down
 
     def _after_an_interrupted_call(self) -> None:
-        """Let what the call may have logged, of groups whose segments a flush leaves too, be as good as nothing."""
+        """Treat batches that the interrupted call may have logged, including carried-over Raft logs, as no-ops."""
         self._fill_gaps()
         newest = max(self.shown)
         for lsn in range(newest + 1, newest + 40):
             self.shown[lsn] = self.shown[newest]
 
     def _fill_gaps(self) -> None:
-        """A batch that only carried a group's log over to another segment shows what the one before it showed."""
+        """Give each batch that only carried a group's log over to another segment the state of the previous batch."""
         for lsn in range(1, max(*self.shown, self.engine.applied_lsn) + 1):
             self.shown.setdefault(lsn, self.shown[lsn - 1])
 
@@ -161,7 +161,7 @@ class Trial:
         self._acknowledge(self.engine.commit)
         if self.engine.read_only:
             return
-        # A crash in the middle of the call may already show the new state.
+        # A crash in the middle of the call may already expose the new state.
         self._fill_gaps()
         self.shown[self.engine.applied_lsn + 1] = Shown(state, groups_of(self.engine))
         self._write(lambda: self.engine.drop_range(start, end), state)
@@ -178,7 +178,7 @@ class Trial:
         self.engine.compact_due()
 
     def _work(self) -> None:
-        # A worker tells between two steps of a node, when nothing is queued.
+        # A worker reports results between two steps of a node, when nothing is queued.
         self._acknowledge(self.engine.commit)
         acts = [self.worker.work] * 5 + [self.worker.do, self.worker.die]
         self.random.choice([*acts, self.engine.compact])()

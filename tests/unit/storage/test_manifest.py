@@ -1,4 +1,4 @@
-"""The manifest: edits come back whole or not at all, and the highest whole manifest counts."""
+"""The manifest: edits are atomic, and the complete manifest with the highest number is used."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def numbers(edit: Edit) -> list[int]:
 
 
 @given(edits)
-def test_edit_comes_back_whole(edit: Edit) -> None:
+def test_edit_round_trips(edit: Edit) -> None:
     assert decode_edit(encode_edit(edit)) == edit
 
 
@@ -88,7 +88,7 @@ def test_parts_of_an_edit_are_the_documented_ones() -> None:
 
 
 @given(edits, st.data())
-def test_bytes_that_are_no_edit_are_refused(edit: Edit, data: st.DataObject) -> None:
+def test_malformed_edit_is_rejected(edit: Edit, data: st.DataObject) -> None:
     payload = encode_edit(edit)
     with pytest.raises(FormatError):
         decode_edit(payload + b"\0")
@@ -96,7 +96,7 @@ def test_bytes_that_are_no_edit_are_refused(edit: Edit, data: st.DataObject) -> 
         decode_edit(payload + b"\1" + data.draw(st.binary(max_size=50)))
 
 
-def test_edits_add_up() -> None:
+def test_edits_accumulate() -> None:
     whole = apply_all(
         [
             Edit(base=3, flushed_lsn=9),
@@ -112,7 +112,7 @@ def test_edits_add_up() -> None:
     assert apply_all([whole]) == whole
 
 
-def test_edit_that_removes_what_is_not_there_is_refused() -> None:
+def test_edit_that_removes_an_unknown_table_is_rejected() -> None:
     with pytest.raises(FormatError, match="table 2"):
         apply_all([Edit(added=[table(1)]), Edit(removed=[1]), Edit(removed=[2])])
     with pytest.raises(FormatError, match="table 1"):
@@ -120,14 +120,14 @@ def test_edit_that_removes_what_is_not_there_is_refused() -> None:
 
 
 def start_manifest(disk: MemoryDisk, number: int, everything: Edit) -> Manifest:
-    """Write a manifest and let it be the only one."""
+    """Write a manifest and remove all others."""
     manifest = write_manifest(disk, number, everything)
     make_only(disk, number)
     return manifest
 
 
 def with_edits(count: int, number: int = 1) -> tuple[MemoryDisk, list[int]]:
-    """Return a disk with a manifest of the empty beginning and ``count`` edits, and where each of these begins."""
+    """Return a disk whose manifest has an empty initial state and ``count`` edits, and the offset of each edit."""
     disk = MemoryDisk()
     manifest = start_manifest(disk, number, Edit(base=1, flushed_lsn=0))
     begins: list[int] = []
@@ -137,14 +137,14 @@ def with_edits(count: int, number: int = 1) -> tuple[MemoryDisk, list[int]]:
     return disk, [*begins, manifest.size_bytes]
 
 
-def test_each_edit_is_durable_when_it_was_appended() -> None:
+def test_each_edit_is_durable_once_appended() -> None:
     disk, _ = with_edits(3)
     for seed in range(20):
         number, found = read_manifest(disk.crash(Random(seed)))
         assert (number, numbers(apply_all(found))) == (1, [1, 2, 3])
 
 
-def test_cut_edit_is_as_if_it_had_never_been() -> None:
+def test_truncated_edit_is_ignored() -> None:
     disk, begins = with_edits(3)
     data = disk.read(manifest_name(1))
     for length in range(begins[0], len(data)):
@@ -153,7 +153,7 @@ def test_cut_edit_is_as_if_it_had_never_been() -> None:
         assert numbers(apply_all(read_manifest(disk)[1])) == list(range(1, whole + 1))
 
 
-def test_damaged_edit_before_a_whole_one_is_named() -> None:
+def test_corrupt_edit_before_a_valid_one_is_reported() -> None:
     disk, begins = with_edits(3)
     data = disk.read(manifest_name(1))
     for offset in range(begins[0], begins[2]):
@@ -166,7 +166,7 @@ def test_damaged_edit_before_a_whole_one_is_named() -> None:
         assert (caught.value.path, caught.value.offset) == (manifest_name(1), at)
 
 
-def test_edit_counts_only_in_its_own_place_and_manifest() -> None:
+def test_edit_is_valid_only_at_its_own_position_and_in_its_own_manifest() -> None:
     disk, begins = with_edits(2)
     payload = encode_edit(Edit(removed=[1]))
     file = disk.files[manifest_name(1)]
@@ -178,7 +178,7 @@ def test_edit_counts_only_in_its_own_place_and_manifest() -> None:
     assert numbers(apply_all(read_manifest(disk)[1])) == [2]
 
 
-def test_new_manifest_takes_the_place_of_all_others_at_every_step() -> None:
+def test_new_manifest_replaces_all_others_atomically() -> None:
     disk, _ = with_edits(2)
     images: list[MemoryDisk] = []
     disk.on_step = lambda: images.extend(disk.crash(Random(seed)) for seed in range(20))
@@ -189,7 +189,7 @@ def test_new_manifest_takes_the_place_of_all_others_at_every_step() -> None:
     assert {read_manifest(image)[0] for image in images} == {1, 2}
 
 
-def test_manifest_before_is_gone_for_good_before_the_new_one_gets_an_edit() -> None:
+def test_old_manifest_is_durably_deleted_before_the_new_one_gets_an_edit() -> None:
     disk, _ = with_edits(2)
     start_manifest(disk, 2, apply_all(read_manifest(disk)[1]))
     for seed in range(20):
@@ -208,21 +208,21 @@ def test_leftover_of_the_same_number_is_overwritten(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize("length", [0, 1, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 10])
-def test_only_manifest_that_is_not_whole_is_damage(length: int) -> None:
+def test_incomplete_sole_manifest_is_corruption(length: int) -> None:
     disk, begins = with_edits(1, number=4)
     del disk.files[manifest_name(4)].data[min(length, begins[0] - 1) :]
     with pytest.raises(CorruptionError, match="manifest-00000004"):
         read_manifest(disk)
 
 
-def test_manifest_of_another_number_is_refused() -> None:
+def test_manifest_of_another_number_is_rejected() -> None:
     disk, _ = with_edits(1)
     disk.files[manifest_name(2)] = disk.files.pop(manifest_name(1))
     with pytest.raises(CorruptionError, match="belongs to manifest 1"):
         read_manifest(disk)
 
 
-def test_no_manifest_is_number_0_without_edits() -> None:
+def test_missing_manifest_reads_as_number_0_without_edits() -> None:
     disk = MemoryDisk()
     disk.create("manifest-00000001.tmp")
     disk.create("manifest-1")
@@ -230,7 +230,7 @@ def test_no_manifest_is_number_0_without_edits() -> None:
     assert manifest_number("manifest-00000012") == 12
 
 
-def test_tables_without_a_manifest_are_no_empty_engine() -> None:
+def test_tables_without_a_manifest_do_not_open_as_an_empty_engine() -> None:
     disk = MemoryDisk()
     disk.create("table-00000003").append(b"whatever")
     with pytest.raises(CorruptionError, match="the manifest is missing"):
@@ -238,8 +238,8 @@ def test_tables_without_a_manifest_are_no_empty_engine() -> None:
     assert disk.list() == ["table-00000003"]
 
 
-def test_a_first_manifest_that_was_cut_short_is_written_anew_until_it_is_whole() -> None:
-    """A power cut at each step of a first start, and at each step of the one that follows."""
+def test_interrupted_first_manifest_is_rewritten_until_complete() -> None:
+    """Cut the power at each step of the first start, and at each step of the following start."""
     seconds: list[MemoryDisk] = []
     firsts: list[MemoryDisk] = []
     disk = MemoryDisk()

@@ -1,4 +1,4 @@
-"""The memory engine: durability settings, full and failing disks, crashes, rolling and rewriting."""
+"""The memory engine: durability settings, full and failing disks, crashes, log rotation and log rewriting."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def recovered(disk: MemoryDisk, options: EngineOptions | None = None) -> State:
 
 
 class Clock:
-    """A clock that stands still until it is moved."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -59,7 +59,7 @@ def test_opening_writes_nothing() -> None:
     assert disk.list() == []
 
 
-def test_no_sync_promises_what_is_written() -> None:
+def test_sync_none_acknowledges_writes_without_fsync() -> None:
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions(sync="none"))
     engine.apply([b"k"], [b"1"])
@@ -84,7 +84,7 @@ def test_interval_syncs_when_it_is_due_even_when_idle() -> None:
     assert engine.stats()["syncs"] == 1
 
 
-def test_each_sync_tells_its_duration() -> None:
+def test_each_sync_reports_its_duration() -> None:
     durations: list[float] = []
     ticks = iter(range(1000))
     engine = open_engine(MemoryDisk(), EngineOptions(), clock=lambda: float(next(ticks)), on_sync=durations.append)
@@ -96,7 +96,7 @@ def test_each_sync_tells_its_duration() -> None:
 
 
 @pytest.mark.parametrize("fault", ["fail_sync", "fail_write"])
-def test_disk_error_stops_the_engine_for_good(fault: str) -> None:
+def test_disk_error_stops_the_engine_permanently(fault: str) -> None:
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions())
     engine.apply([b"k"], [b"1"])
@@ -114,7 +114,7 @@ def test_disk_error_stops_the_engine_for_good(fault: str) -> None:
     assert recovered(disk)[b"k"] in (b"1", b"2")
 
 
-def test_failed_append_is_taken_back_everywhere() -> None:
+def test_failed_append_is_fully_rolled_back() -> None:
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions())
     engine.apply([b"a", b"b"], [b"1", b"1"])
@@ -159,7 +159,7 @@ def test_disk_that_fills_at_any_byte_loses_nothing_durable(room: int) -> None:
         assert recovered(image) == stored
 
 
-def test_full_disk_that_cannot_be_cut_back_is_fatal() -> None:
+def test_full_disk_is_fatal_if_the_log_cannot_be_truncated() -> None:
     disk = MemoryDisk()
     engine = open_engine(disk, EngineOptions())
     engine.apply([b"k"], [b"1"])
@@ -206,7 +206,7 @@ SMALL = EngineOptions(segment_bytes=4096, rewrite_ratio=2)
 
 
 def overwritten(disk: MemoryDisk) -> State:
-    """Fill ``disk`` with a log that is far longer than its live data; return these."""
+    """Fill ``disk`` with a log that is much larger than its live data, and return the live data."""
     engine = open_engine(disk, EngineOptions(segment_bytes=4096))
     for number in range(60):
         engine.apply([b"k%d" % (number % 6), b"fix"], [b"%d" % number * 150, b"f"])
@@ -285,7 +285,7 @@ def test_rewrite_on_a_full_disk_changes_nothing(room: int) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("sync", ["batch", "interval", "none"])
-def test_every_crash_image_holds_a_prefix_with_all_that_was_promised(seed: int, sync: SyncPolicy) -> None:
+def test_every_crash_image_holds_a_prefix_with_all_acknowledged_writes(seed: int, sync: SyncPolicy) -> None:
     random = Random(seed)
     clock = Clock()
     options = EngineOptions(sync=sync, interval_ms=50, segment_bytes=4096, rewrite_ratio=2)
@@ -319,7 +319,7 @@ def test_every_crash_image_holds_a_prefix_with_all_that_was_promised(seed: int, 
             assert synced <= lsn
             engine = open_engine(disk, options, clock=clock)
             assert state_of(engine) == states[lsn]
-            # A rewrite takes numbers of its own and changes nothing.
+            # A rewrite uses its own LSNs and does not change the data.
             states[lsn + 1 :] = [states[lsn]] * (engine.applied_lsn - lsn)
             synced = engine.stats()["synced_lsn"]
             disk.on_step = check_images
@@ -328,7 +328,7 @@ def test_every_crash_image_holds_a_prefix_with_all_that_was_promised(seed: int, 
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_scan_agrees_with_sorting_whatever_came_between(seed: int) -> None:
+def test_scan_matches_sorted_keys_after_any_operations(seed: int) -> None:
     random = Random(seed)
     table, oracle = Memtable(), dict[bytes, bytes]()
     for _ in range(120):
@@ -357,7 +357,7 @@ def test_scan_agrees_with_sorting_whatever_came_between(seed: int) -> None:
         lambda: EngineOptions(rewrite_ratio=1),
     ],
 )
-def test_option_out_of_range_is_refused_with_the_mend(make: Callable[[], EngineOptions]) -> None:
+def test_option_out_of_range_is_rejected_with_the_fix(make: Callable[[], EngineOptions]) -> None:
     with pytest.raises(ConfigError, match="choose"):
         make()
 

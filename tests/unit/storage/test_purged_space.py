@@ -1,4 +1,4 @@
-"""The space of purged keys comes back by what a node does once a second, without a command."""
+"""A node's once-per-second maintenance reclaims the space of purged keys without an operator command."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def purge(engine: LsmEngine, numbers: range) -> None:
 
 
 @pytest.mark.parametrize("others", [0, 20_000])
-def test_space_of_many_purged_keys_comes_back_within_about_a_minute(others: int) -> None:
+def test_space_of_many_purged_keys_is_reclaimed_within_about_a_minute(others: int) -> None:
     clock = Clock()
     engine, worker = opened(MemoryDisk(), PLAIN, clock)
     write(engine, range(others))
@@ -64,7 +64,7 @@ def test_space_of_many_purged_keys_comes_back_within_about_a_minute(others: int)
     assert len(state_of(engine)) == others
 
 
-def test_removals_that_a_start_finds_in_the_log_give_space_back() -> None:
+def test_tombstones_recovered_from_the_log_reclaim_space() -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, PLAIN, clock)
     write(engine, range(5000))
@@ -76,7 +76,7 @@ def test_removals_that_a_start_finds_in_the_log_give_space_back() -> None:
     assert engine.stats()["table_bytes"] == 0
 
 
-def test_few_removals_call_for_no_flush_and_for_no_compaction() -> None:
+def test_few_tombstones_trigger_no_flush_or_compaction() -> None:
     clock = Clock()
     engine, worker = opened(MemoryDisk(), replace(PLAIN, level0_runs=9), clock)
     write(engine, range(20_000))

@@ -1,4 +1,4 @@
-"""Raft groups' logs in the engine's log: what was truncated stays gone, what must never be forgotten is not."""
+"""Raft logs in the engine's commit log: truncated entries stay deleted, and durable Raft state is never lost."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def opened(request: pytest.FixtureRequest) -> Open:
 
 
 def fill(engine: Engine, worker: HandWorker, segments: int) -> None:
-    """Write so much that the first ``segments`` segments are full, and let what is due be flushed."""
+    """Fill the first ``segments`` segments and run the flushes that are due."""
     for number in range(segments):
         engine.apply([b"filler%d" % number], [bytes(5000)])
         engine.commit()
@@ -74,7 +74,7 @@ def test_a_truncated_suffix_does_not_come_back(opened: Open) -> None:
         assert (log.last_index(2), log.entries(2, 1, 1)) == (1, [b"x"])
 
 
-def test_a_gap_and_a_rewrite_of_what_is_applied_are_refused(opened: Open) -> None:
+def test_gap_and_rewrite_of_applied_entries_are_rejected(opened: Open) -> None:
     engine = opened(MemoryDisk(), HandWorker())
     log = engine.raft_log
     log.append(1, 1, [1, 1], [b"a", b"b"])
@@ -115,7 +115,7 @@ def test_nothing_unapplied_is_applied_by_replay(opened: Open) -> None:
         assert (again.get(b"k"), again.raft_log.applied_index(1), again.raft_log.last_index(1)) == (b"2", 2, 3)
 
 
-def test_a_forgotten_group_is_gone_for_good(opened: Open) -> None:
+def test_removed_group_stays_removed(opened: Open) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     engine.raft_log.append(1, 1, [1], [b"a"])
@@ -127,7 +127,7 @@ def test_a_forgotten_group_is_gone_for_good(opened: Open) -> None:
     assert (log.groups(), log.applied_index(1), log.last_index(1)) == ([], 0, 0)
 
 
-def test_a_full_disk_takes_all_of_it_back(opened: Open) -> None:
+def test_full_disk_rolls_back_all_raft_changes(opened: Open) -> None:
     disk = MemoryDisk()
     engine = opened(disk, HandWorker())
     log = engine.raft_log
@@ -150,7 +150,7 @@ def test_a_full_disk_takes_all_of_it_back(opened: Open) -> None:
 
 @dataclass
 class Model:
-    """What a log must say of one group."""
+    """The expected log of one group."""
 
     state: tuple[int, int] = (0, 0)
     offset: int = 0
@@ -164,7 +164,7 @@ class Model:
 
 
 def act(rng: Random, engine: Engine, group: int, model: Model) -> None:
-    """Do one thing that a replica does, to the engine and to the model."""
+    """Apply one random replica action to both the engine and the model."""
     log = engine.raft_log
     last = model.offset + len(model.entries)
     choice = rng.random()
@@ -202,7 +202,7 @@ def check(engine: Engine, models: dict[int, Model]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_logs_agree_with_a_model_whatever_happens_between(opened: Open, seed: int) -> None:
+def test_logs_match_a_model_under_random_operations(opened: Open, seed: int) -> None:
     rng = Random(seed)
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
@@ -235,7 +235,7 @@ def test_logs_agree_with_a_model_whatever_happens_between(opened: Open, seed: in
             check(engine, models)
 
 
-def test_a_group_that_lacks_its_beginning_is_emptied_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_with_a_missing_log_prefix_is_emptied_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, SMALL, worker)
     with monkeypatch.context() as patched:
@@ -248,7 +248,7 @@ def test_a_group_that_lacks_its_beginning_is_emptied_and_reported(monkeypatch: p
     assert (log.lost_votes, log.first_index(2), log.last_index(2)) == (True, 1, 0)
 
 
-def test_a_group_that_came_before_the_first_segment_survives_its_removal() -> None:
+def test_group_created_before_the_first_segment_survives_its_removal() -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, SMALL, worker)
     log = engine.raft_log
@@ -262,7 +262,7 @@ def test_a_group_that_came_before_the_first_segment_survives_its_removal() -> No
     assert (log.last_index(7), log.hard_state(7)) == (2, HardState(1, 2))
 
 
-def test_entries_that_a_trim_discarded_stay_gone_when_their_history_goes() -> None:
+def test_trimmed_entries_stay_discarded_when_their_segments_are_deleted() -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, SMALL, worker)
     engine.apply([b"k"], [b"v"])
@@ -281,7 +281,7 @@ def test_entries_that_a_trim_discarded_stay_gone_when_their_history_goes() -> No
 
 @pytest.mark.parametrize("sync", ["interval", "none"])
 @pytest.mark.parametrize("engine_name", ENGINES)
-def test_a_vote_is_durable_once_it_counts_whatever_the_durability_setting(engine_name: str, sync: SyncPolicy) -> None:
+def test_acknowledged_vote_is_durable_under_any_durability_setting(engine_name: str, sync: SyncPolicy) -> None:
     options = replace(SMALL, sync=sync, interval_ms=10**9)
 
     def opened(disk: MemoryDisk) -> Engine:
@@ -296,7 +296,7 @@ def test_a_vote_is_durable_once_it_counts_whatever_the_durability_setting(engine
 
 
 @pytest.mark.parametrize("sync", ["interval", "none"])
-def test_what_groups_carry_over_to_a_new_segment_is_durable_before_the_old_one_goes(sync: SyncPolicy) -> None:
+def test_carried_over_raft_state_is_durable_before_the_old_segment_is_deleted(sync: SyncPolicy) -> None:
     options = replace(SMALL, sync=sync, interval_ms=10**9)
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, options, worker)
@@ -308,7 +308,7 @@ def test_what_groups_carry_over_to_a_new_segment_is_durable_before_the_old_one_g
         assert open_lsm(image, options, HandWorker()).raft_log.last_index(7) == 2
 
 
-def test_groups_that_keep_more_than_a_segment_call_for_no_flush_after_flush() -> None:
+def test_raft_logs_larger_than_a_segment_cause_no_flush_loop() -> None:
     worker = HandWorker()
     engine = open_lsm(MemoryDisk(), SMALL, worker)
     for index in range(1, 101):
@@ -323,7 +323,7 @@ def test_groups_that_keep_more_than_a_segment_call_for_no_flush_after_flush() ->
     assert engine.stats()["flushes"] == 1
 
 
-def test_entries_that_were_whole_and_fail_their_check_are_no_mere_torn_tail(opened: Open) -> None:
+def test_complete_entries_with_a_bad_checksum_are_not_a_torn_tail(opened: Open) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     engine.raft_log.append(7, 1, [1], [b"first"])
@@ -346,7 +346,7 @@ def test_entries_that_were_whole_and_fail_their_check_are_no_mere_torn_tail(open
 
 
 @pytest.mark.parametrize("left", [b"\xa5", b"\0"])
-def test_a_vote_whose_sector_is_gone_may_be_lost(opened: Open, left: bytes) -> None:
+def test_wiped_sector_of_a_vote_is_reported_as_lost_votes(opened: Open, left: bytes) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     engine.raft_log.save_hard_state(7, HardState(5, 2))
@@ -358,7 +358,7 @@ def test_a_vote_whose_sector_is_gone_may_be_lost(opened: Open, left: bytes) -> N
     assert (log.hard_state(7), log.lost_votes) == (HardState(), True)
 
 
-def test_a_value_that_looks_like_a_vote_is_none(opened: Open) -> None:
+def test_value_that_looks_like_a_vote_is_not_parsed_as_one(opened: Open) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     head = encode_record_head(segment=1, offset=0, lsn=1, synced=0, kind=Kind.RAFT_STATE, payload=b"")
@@ -368,7 +368,7 @@ def test_a_value_that_looks_like_a_vote_is_none(opened: Open) -> None:
     assert not opened(disk.kill(), worker).raft_log.lost_votes
 
 
-def test_data_that_were_whole_and_fail_their_check_cost_no_group_its_vote(opened: Open) -> None:
+def test_complete_data_records_with_a_bad_checksum_lose_no_votes(opened: Open) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     engine.raft_log.append(7, 1, [1], [b"first"])
@@ -381,7 +381,7 @@ def test_data_that_were_whole_and_fail_their_check_cost_no_group_its_vote(opened
 
 
 @pytest.mark.parametrize("lost", range(3))
-def test_a_vote_in_a_write_that_a_power_cut_tore_was_never_given(opened: Open, lost: int) -> None:
+def test_vote_in_a_torn_write_was_never_granted(opened: Open, lost: int) -> None:
     disk, worker = MemoryDisk(), HandWorker()
     engine = opened(disk, worker)
     engine.raft_log.append(7, 1, [1], [b"e" * 1100])
@@ -392,7 +392,7 @@ def test_a_vote_in_a_write_that_a_power_cut_tore_was_never_given(opened: Open, l
     torn = data[begin : 512 * (lost + 1)]
     assert torn.strip(b"\0")
     data[begin : 512 * (lost + 1)] = bytes(len(torn))
-    # The segment goes on with the zeros that it was filled with.
+    # The rest of the segment consists of the zeros that it was preallocated with.
     data += bytes(1000)
     log = opened(disk.kill(), worker).raft_log
     assert (log.hard_state(7), log.lost_votes) == (HardState(), False)

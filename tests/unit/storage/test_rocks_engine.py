@@ -1,4 +1,4 @@
-"""The engine over RocksDB: where it may live, what it does with damage and failing disks, when it syncs."""
+"""The RocksDB engine: supported directories, corruption, disk failures and fsync settings."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PLAIN = EngineOptions(memory_bytes=1 << 20, compression="none")
 
 
 class Clock:
-    """A clock that stands still until it is moved."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -67,7 +67,7 @@ def open_by_plugin(disk: Disk, engine: str) -> None:
     engine_plugin(engine)(disk, EngineSettings(), worker=NO_WORKER, clock=float).close()
 
 
-def test_a_disk_that_is_no_folder_is_refused_with_the_mend() -> None:
+def test_disk_that_is_not_a_directory_is_rejected_with_the_fix() -> None:
     with pytest.raises(ConfigError, match=r'set \[storage\] engine = "lsm" or "memory"'):
         open_by_plugin(MemoryDisk(), "rocks")
 
@@ -81,14 +81,14 @@ def test_without_the_extra_the_message_says_what_to_install(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(("first", "second"), [("rocks", "lsm"), ("rocks", "memory"), ("lsm", "rocks")])
-def test_another_engines_directory_is_refused(disk: OsFolder, first: str, second: str) -> None:
+def test_another_engines_directory_is_rejected(disk: OsFolder, first: str, second: str) -> None:
     open_by_plugin(disk, first)
     with pytest.raises(ConfigError, match=f'"{first}"'):
         open_by_plugin(disk, second)
     open_by_plugin(disk, first)
 
 
-def test_a_commit_log_without_tables_is_refused(disk: OsFolder) -> None:
+def test_a_commit_log_without_tables_is_rejected(disk: OsFolder) -> None:
     engine = engine_plugin("memory")(disk, EngineSettings(), worker=NO_WORKER, clock=float)
     engine.apply([b"k"], [b"1"])
     engine.close()
@@ -96,10 +96,10 @@ def test_a_commit_log_without_tables_is_refused(disk: OsFolder) -> None:
         open_by_plugin(disk, "rocks")
 
 
-def test_a_damaged_block_is_never_served_nor_taken_for_the_end(disk: OsFolder) -> None:
+def test_corrupt_block_is_never_served_or_treated_as_the_end_of_data(disk: OsFolder) -> None:
     engine = filled(disk)
     engine.close()
-    engine = open_rocks(disk, PLAIN)  # It moves what it finds in the log to a table.
+    engine = open_rocks(disk, PLAIN)  # Opening moves the log's records to a table.
     engine.close()
     table = files(disk, ".sst")[-1]
     flip(table, table.stat().st_size // 2)
@@ -124,7 +124,7 @@ def test_a_damaged_block_is_never_served_nor_taken_for_the_end(disk: OsFolder) -
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_a_log_that_is_damaged_before_its_end_is_not_cut_there(disk: OsFolder, share: float) -> None:
+def test_log_with_corruption_before_its_end_is_not_truncated(disk: OsFolder, share: float) -> None:
     filled(disk).close()
     log = files(disk, ".log")[-1]
     flip(log, int(log.stat().st_size * share))
@@ -160,7 +160,7 @@ def test_a_last_record_that_lacks_a_sector_is_dropped(disk: OsFolder) -> None:
     engine.close()
 
 
-def test_two_damaged_records_at_the_end_are_no_torn_one(disk: OsFolder) -> None:
+def test_two_corrupt_records_at_the_end_are_not_a_torn_tail(disk: OsFolder) -> None:
     filled(disk).close()
     log = files(disk, ".log")[-1]
     flip(log, log.stat().st_size - 300)
@@ -169,7 +169,7 @@ def test_two_damaged_records_at_the_end_are_no_torn_one(disk: OsFolder) -> None:
         open_rocks(disk, PLAIN)
 
 
-def test_a_note_that_is_none_of_a_raft_group_is_damage(disk: OsFolder) -> None:
+def test_malformed_raft_group_metadata_is_corruption(disk: OsFolder) -> None:
     open_rocks(disk, PLAIN).close()
     database = Database(Path(disk.root) / "rocks", PLAIN)
     database.write({}, {bytes(16): b"short"})
@@ -191,7 +191,7 @@ def test_the_error_for_a_corrupt_raft_table_names_the_fix(disk: OsFolder) -> Non
     assert caught.value.path == str(table)
 
 
-def test_a_failed_write_stops_the_engine_for_good(disk: OsFolder) -> None:
+def test_failed_write_stops_the_engine_permanently(disk: OsFolder) -> None:
     engine = filled(disk)
     engine.apply([b"k00"], [b"lost"])
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -233,7 +233,7 @@ def test_interval_syncs_when_it_is_due_even_when_idle(disk: OsFolder) -> None:
     engine.close()
 
 
-def test_no_sync_promises_what_is_written(disk: OsFolder) -> None:
+def test_sync_none_acknowledges_writes_without_fsync(disk: OsFolder) -> None:
     engine = open_rocks(disk, EngineOptions(sync="none"))
     engine.apply([b"k"], [b"1"])
     assert (engine.commit(), engine.stats()["synced_lsn"], engine.stats()["syncs"]) == (1, 0, 0)
@@ -241,7 +241,7 @@ def test_no_sync_promises_what_is_written(disk: OsFolder) -> None:
     assert engine.stats()["syncs"] == 1
 
 
-def test_a_close_ends_a_compaction_that_is_under_way(disk: OsFolder) -> None:
+def test_close_cancels_a_running_compaction(disk: OsFolder) -> None:
     engine = open_rocks(disk, EngineOptions(memory_bytes=1 << 20, compaction_bytes_s=1 << 20, compression="none"))
     for number in range(3):
         engine.apply([b"%d" % key for key in range(1000)], [b"%d" % number * 700] * 1000)
@@ -255,7 +255,7 @@ def test_a_close_ends_a_compaction_that_is_under_way(disk: OsFolder) -> None:
 
 
 @pytest.mark.parametrize(("order", "stat"), [("flush", "frozen_memtables"), ("compact", "compacting_all")])
-def test_an_order_shows_until_it_is_done(disk: OsFolder, order: str, stat: str) -> None:
+def test_manual_flush_or_compaction_shows_in_stats_until_done(disk: OsFolder, order: str, stat: str) -> None:
     engine = open_rocks(disk, EngineOptions(compaction_bytes_s=4 << 20, compression="none"))
     for _ in range(2):
         engine.apply([b"%d" % key for key in range(4000)], [bytes(1000)] * 4000)
@@ -273,7 +273,7 @@ def test_an_order_shows_until_it_is_done(disk: OsFolder, order: str, stat: str) 
     engine.close()
 
 
-def test_space_of_many_purged_keys_comes_back_within_about_a_minute(disk: OsFolder) -> None:
+def test_space_of_many_purged_keys_is_reclaimed_within_about_a_minute(disk: OsFolder) -> None:
     clock = Clock()
     engine = open_rocks(disk, PLAIN, clock=clock)
     keys = [b"%04d" % number for number in range(2000)]

@@ -1,4 +1,4 @@
-"""Raft groups' logs in RocksDB agree with a model, whatever is truncated, trimmed, forgotten, refused or cut off."""
+"""Raft logs in RocksDB match a model across truncation, trimming, group removal, rejected writes and crashes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _OPTIONS = EngineOptions(memory_bytes=1 << 20)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_logs_agree_with_a_model_whatever_happens_between(tmp_path: Path, seed: int) -> None:
+def test_logs_match_a_model_under_random_operations(tmp_path: Path, seed: int) -> None:
     rng = Random(seed)
     place = tmp_path / "0"
     place.mkdir()

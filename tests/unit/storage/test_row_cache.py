@@ -1,4 +1,4 @@
-"""The row cache keeps records that were read or written of late, within its capacity."""
+"""The row cache keeps recently read or written records, up to its capacity."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def looks(engine: LsmEngine) -> int:
 
 
 @pytest.mark.parametrize("alone", [True, False])
-def test_a_key_that_is_read_again_takes_no_look_into_tables(alone: bool) -> None:
+def test_repeated_read_does_not_touch_the_tables(alone: bool) -> None:
     engine = reopened((b"a", b"b"), (b"b", b"c"))
 
     def read() -> list[bytes | None]:
@@ -43,7 +43,7 @@ def test_a_key_that_is_read_again_takes_no_look_into_tables(alone: bool) -> None
     assert looks(engine) == before > 0
 
 
-def test_explain_shows_the_way_that_found_it() -> None:
+def test_explain_shows_where_the_key_was_found() -> None:
     engine = reopened((b"a",))
     first = engine.explain(b"a")
     assert engine.get(b"a") == b"0"
@@ -56,8 +56,8 @@ def test_explain_shows_the_way_that_found_it() -> None:
     assert engine.explain(b"a")["memtable"] == "hit"
 
 
-def test_it_is_not_taken_for_what_was_written() -> None:
-    """Neither the gauge of what waits for a flush nor the flush itself knows of it."""
+def test_cached_rows_do_not_count_as_unflushed_writes() -> None:
+    """Cached rows affect neither the gauge of unflushed bytes nor the flush itself."""
     engine = reopened(tuple(b"%04d" % key for key in range(2000)))
     assert None not in engine.multi_get([b"%04d" % key for key in range(2000)])
     assert engine.stats()["memtable_bytes"] == 0
@@ -66,7 +66,7 @@ def test_it_is_not_taken_for_what_was_written() -> None:
     assert 0 < engine.stats()["memtable_bytes"] < 200
 
 
-def test_reads_take_no_more_than_their_room_and_what_is_read_often_stays() -> None:
+def test_cache_stays_within_capacity_and_keeps_hot_keys() -> None:
     options = replace(PLAIN, memory_bytes=4 << 20)
     engine, keys = with_tables(1600, bytes(4000), options)
     random = Random(3)
@@ -84,8 +84,8 @@ def test_reads_take_no_more_than_their_room_and_what_is_read_often_stays() -> No
 
 
 @pytest.mark.parametrize("alone", [True, False])
-def test_what_is_read_once_seldom_pushes_out_what_is_read_often(alone: bool) -> None:
-    """Were each record kept that a read finds, two of three reads of the frequent keys would look into tables."""
+def test_one_off_reads_rarely_evict_hot_keys(alone: bool) -> None:
+    """If every record read were cached, two in three reads of the hot keys would go to the tables."""
     engine, keys = with_tables(1600, bytes(4000), replace(PLAIN, memory_bytes=4 << 20))
     often, once = keys[:100], deque(keys[100:])
     found_below = 0
@@ -116,7 +116,7 @@ def test_no_regular_pattern_of_reads_keeps_a_key_out(between: int, alone: bool) 
     assert found_below < 200
 
 
-def test_what_a_full_disk_refuses_leaves_it_as_it_was() -> None:
+def test_write_rejected_by_a_full_disk_leaves_the_cache_unchanged() -> None:
     disk, clock = MemoryDisk(), Clock()
     engine, worker = opened(disk, PLAIN, clock)
     put(engine, b"a", b"b")
@@ -133,7 +133,7 @@ def test_what_a_full_disk_refuses_leaves_it_as_it_was() -> None:
     assert engine.stats()["memtable_bytes"] == before
 
 
-def test_nothing_of_it_comes_back() -> None:
+def test_purged_dropped_and_overwritten_rows_do_not_reappear() -> None:
     disk = flushed((b"a", b"b", b"c", b"d"))[0].kill()
     engine, worker = opened(disk, PLAIN)
     assert None not in engine.multi_get([b"a", b"b", b"c", b"d"])
@@ -164,7 +164,7 @@ def with_tables(count: int, record: bytes, options: EngineOptions) -> tuple[LsmE
     return opened(disk.kill(), options)[0], keys
 
 
-def test_one_read_of_all_takes_no_more_than_its_room() -> None:
+def test_reading_all_keys_at_once_stays_within_capacity() -> None:
     engine, keys = with_tables(4000, bytes(4000), ROOMY)
     assert None not in engine.multi_get(keys)
     assert engine.stats()["memory_bytes"] < ROOMY.memory_bytes
@@ -173,7 +173,7 @@ def test_one_read_of_all_takes_no_more_than_its_room() -> None:
     assert not engine.read_only
 
 
-def test_what_is_read_again_stays_although_the_log_is_not_empty() -> None:
+def test_reread_keys_stay_cached_although_the_log_is_not_empty() -> None:
     engine, keys = with_tables(1500, bytes(1000), ROOMY)
     put(engine, b"new")
     engine.multi_get(keys)
@@ -183,8 +183,8 @@ def test_what_is_read_again_stays_although_the_log_is_not_empty() -> None:
     assert looks(engine) == before
 
 
-def test_writes_are_not_refused_earlier_for_what_was_read() -> None:
-    """The worker does nothing: what waits for it is what was written, and writers rest before there is no room."""
+def test_cached_rows_do_not_cause_earlier_write_rejection() -> None:
+    """The worker is idle. Only written data wait for a flush, and writers are throttled before memory runs out."""
     waiting: list[int] = []
     for reads in (0, 4):
         options = replace(ROOMY, memory_bytes=64 << 20)
@@ -200,7 +200,7 @@ def test_writes_are_not_refused_earlier_for_what_was_read() -> None:
     assert waiting[1] == waiting[0] > 5
 
 
-def test_reads_alone_free_what_they_push_out() -> None:
+def test_evicted_rows_are_freed_without_any_writes() -> None:
     engine, keys = with_tables(30_000, bytes(100), ROOMY)
     for begin in range(0, len(keys), 5000):
         engine.multi_get(keys[begin : begin + 5000])
@@ -208,14 +208,14 @@ def test_reads_alone_free_what_they_push_out() -> None:
     assert sum(map(len, engine._memtables.to_free)) < 1000
 
 
-def test_a_scan_and_a_snapshot_know_nothing_of_it() -> None:
+def test_scans_and_snapshots_bypass_the_cache() -> None:
     engine, keys = with_tables(500, b"v", PLAIN)
     assert None not in engine.multi_get(keys)
     assert state_of(engine) == dict.fromkeys(keys, b"v")
     assert engine.stats()["keys"] == 500
 
 
-def test_large_records_after_small_ones_take_no_more_than_their_room() -> None:
+def test_large_records_after_small_ones_stay_within_capacity() -> None:
     options = replace(PLAIN, memory_bytes=16 << 20)
     engine, worker = opened(MemoryDisk(), options)
     for number in range(30_000):
@@ -241,7 +241,7 @@ def test_flushed_memtables_do_not_pile_up_behind_large_commits() -> None:
     assert max(waiting) < 2 * 2000 * 1200
 
 
-def test_while_much_waits_to_be_flushed_the_row_cache_is_empty() -> None:
+def test_row_cache_is_empty_during_a_large_flush_backlog() -> None:
     engine, keys = with_tables(500, bytes(1000), ROOMY)
     assert None not in engine.multi_get(keys)
     for number in range(6):
@@ -258,7 +258,7 @@ def test_while_much_waits_to_be_flushed_the_row_cache_is_empty() -> None:
 
 
 def with_a_flushed_memtable(count: int, writes: int = 2) -> tuple[LsmEngine, list[bytes]]:
-    """Return an engine whose last memtable was flushed and has handed on nothing yet, and its keys.
+    """Return an engine and its keys. Its last memtable is flushed, but no record has moved to the row cache yet.
 
     Each key was written ``writes`` times.
     """
@@ -271,7 +271,7 @@ def with_a_flushed_memtable(count: int, writes: int = 2) -> tuple[LsmEngine, lis
     return engine, keys
 
 
-def test_what_was_flushed_goes_to_the_row_cache_some_at_a_time() -> None:
+def test_flushed_records_move_to_the_row_cache_incrementally() -> None:
     engine, keys = with_a_flushed_memtable(3000)
     cached = [0]
     while engine._memtables.flushed is not None:
@@ -283,7 +283,7 @@ def test_what_was_flushed_goes_to_the_row_cache_some_at_a_time() -> None:
     assert looks(engine) == before
 
 
-def test_what_was_written_once_is_not_handed_on_but_freed() -> None:
+def test_records_written_once_are_freed_instead_of_cached() -> None:
     engine, keys = with_a_flushed_memtable(3000, writes=1)
     left = [engine._memtables.waiting_bytes]
     while engine._memtables.flushed is not None:
@@ -296,7 +296,7 @@ def test_what_was_written_once_is_not_handed_on_but_freed() -> None:
 
 
 @pytest.mark.parametrize(("again", "is_handed_on"), [(187, False), (188, True)])
-def test_a_memtable_is_handed_on_if_writes_came_back_to_one_key_in_sixteen(again: int, is_handed_on: bool) -> None:
+def test_memtable_is_cached_if_one_key_in_sixteen_was_rewritten(again: int, is_handed_on: bool) -> None:
     engine, worker = opened(MemoryDisk(), ROOMY)
     keys = [b"%05d" % number for number in range(3000)]
     engine.apply(keys, [b"old"] * len(keys))
@@ -307,7 +307,7 @@ def test_a_memtable_is_handed_on_if_writes_came_back_to_one_key_in_sixteen(again
     assert bool(list(engine._row_cache.items())) is is_handed_on
 
 
-def test_a_node_that_idles_hands_on_more_and_one_large_commit_not_without_end() -> None:
+def test_idle_commits_cache_more_rows_and_a_large_commit_a_bounded_number() -> None:
     engine, _ = with_a_flushed_memtable(3000)
     engine.commit()
     assert sum(1 for _ in engine._row_cache.items()) == 512
@@ -316,7 +316,7 @@ def test_a_node_that_idles_hands_on_more_and_one_large_commit_not_without_end() 
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_what_was_replaced_meanwhile_does_not_come_back(is_frozen: bool) -> None:
+def test_records_overwritten_meanwhile_do_not_reappear(is_frozen: bool) -> None:
     engine, keys = with_a_flushed_memtable(40)
     engine.apply(keys[:10], [b"new"] * 10)
     engine.purge(keys[10:20])

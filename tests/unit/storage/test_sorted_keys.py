@@ -1,4 +1,4 @@
-"""Keys that are sorted where somebody looks are all there, in order."""
+"""Lazily sorted keys: every range is complete and in order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ KEYS = st.text("ab", max_size=9).map(str.encode)
 
 
 @given(st.lists(st.tuples(st.sets(KEYS, max_size=30), KEYS, KEYS, st.booleans()), max_size=12))
-def test_any_range_is_what_sorting_everything_gives(steps: list[tuple[set[bytes], bytes, bytes, bool]]) -> None:
+def test_any_range_matches_a_full_sort(steps: list[tuple[set[bytes], bytes, bytes, bool]]) -> None:
     keys, known = SortedKeys(), set[bytes]()
     for new, start, end, is_copied in steps:
         keys.add(new - known, len(new - known))

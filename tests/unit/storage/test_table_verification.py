@@ -1,4 +1,4 @@
-"""Tables that pass all their checksums and are wrong all the same, as a fault of the writer would make them."""
+"""Verification of tables that have valid checksums but invalid contents, as a bug in the writer would produce."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def table(
     removals: int = 0,
     last_size: int = 0,
 ) -> bytes:
-    """Write a table of these blocks of keys; what is given beside them is said of them."""
+    """Write a table from these blocks of keys. The other arguments set the table's metadata."""
     stored = [encode_stored(encode_block(keys, [b"r"] * len(keys)), "none") for keys in blocks]
     sizes = [len(block) for block in stored]
     sizes[-1] += last_size
@@ -52,7 +52,7 @@ def damage(data: bytes) -> list[str]:
     return [each.what for each in scan.damage]
 
 
-def test_a_right_table_is_whole() -> None:
+def test_valid_table_passes_verification() -> None:
     assert damage(table([KEYS[:3], KEYS[3:]])) == []
 
 
@@ -71,17 +71,17 @@ def test_a_right_table_is_whole() -> None:
         (table([KEYS], last_size=1), "the filter begins at"),
     ],
 )
-def test_what_is_wrong_is_named(data: bytes, what: str) -> None:
+def test_each_defect_is_reported(data: bytes, what: str) -> None:
     assert any(what in each for each in damage(data)), damage(data)
 
 
-def test_offsets_that_are_out_of_order_are_named() -> None:
+def test_offsets_that_are_out_of_order_are_reported() -> None:
     data = table([KEYS])
     footer = Footer(number=1, filter_offset=9, index_offset=5, index_end=7, entries=6, removals=0, lsn=1)
     assert damage(data[:-72] + encode_footer(footer)) == ["the footer's offsets are not in order"]
 
 
-def test_a_block_that_is_none_is_named() -> None:
+def test_malformed_block_is_reported() -> None:
     good = encode_stored(encode_block(KEYS, [b"r"] * len(KEYS)), "none")
     nonsense = encode_stored(b"\xff" * (len(good) - len(encode_stored(b"", "none"))), "none")
     (what,) = damage(table([KEYS]).replace(good, nonsense))

@@ -1,4 +1,4 @@
-"""Tables: written from sorted entries, cut where they should be, read by key and by range."""
+"""Tables: writing from sorted entries, splitting, point lookups and range scans."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def sample(count: int, seed: int = 1) -> dict[bytes, bytes]:
 
 @pytest.mark.parametrize("how", ["none", "lz4", "zstd"])
 @pytest.mark.parametrize("block_bytes", [64, 4096])
-def test_table_holds_what_was_written_and_nothing_else(how: Compression, block_bytes: int) -> None:
+def test_table_holds_exactly_the_written_entries(how: Compression, block_bytes: int) -> None:
     entries = sample(300)
     _, (table,) = written(entries, plan=replace(PLAN, compression=how, block_bytes=block_bytes))
     assert dict(scanned(table)) == entries
@@ -91,7 +91,7 @@ def test_scan_gives_the_keys_of_a_range_in_order(keys: list[bytes], data: st.Dat
     assert {table.block_of(key) for key in keys} == set(range(table.blocks)), "every block is needed"
 
 
-def test_blocks_are_as_large_as_asked_for_unless_one_entry_is_larger() -> None:
+def test_blocks_keep_the_target_size_unless_one_entry_is_larger() -> None:
     entries = {b"%03d" % number: bytes(17) for number in range(200)} | {b"100": bytes(900)}
     _, (table,) = written(entries)
     sizes = [sum(map(len, keys + records)) for keys, records in map(table.entries, range(table.blocks))]
@@ -100,7 +100,7 @@ def test_blocks_are_as_large_as_asked_for_unless_one_entry_is_larger() -> None:
     assert sum(size == 100 for size in sizes) > len(sizes) - 4
 
 
-def test_tables_are_cut_before_each_guard_and_at_their_size() -> None:
+def test_tables_are_split_at_each_guard_and_at_their_size_limit() -> None:
     entries = {b"%03d" % number: bytes(7) for number in range(300)}
     for size in (1, 7, 50, 300):
         _, tables = written(entries, size, replace(PLAN, guards=(b"050", b"1005", b"250"), table_bytes=400))
@@ -108,11 +108,11 @@ def test_tables_are_cut_before_each_guard_and_at_their_size() -> None:
             assert not [table for table in tables if table.first_key < guard <= table.last_key]
         assert [pair for table in tables for pair in scanned(table)] == sorted(entries.items())
         assert [table.number for table in tables] == list(range(7, 7 + len(tables)))
-        # One chunk may take a table over its size.
+        # One chunk may push a table over its target size.
         assert max(table.meta.data_bytes for table in tables) <= 400 + 10 * size
 
 
-def test_tables_and_their_names_are_durable_before_they_are_told() -> None:
+def test_tables_and_their_names_are_durable_before_they_are_reported() -> None:
     disk, tables = written(sample(50), plan=replace(PLAN, table_bytes=500))
     image = disk.crash(Random(1))
     for table in tables:
@@ -133,7 +133,7 @@ def test_separator_lies_between_two_keys_and_is_no_longer_than_the_first(one: by
         assert len(found) <= len(before)
 
 
-def test_index_and_footer_come_back_whole() -> None:
+def test_index_and_footer_round_trip() -> None:
     index = decode_index(encode_index(b"a", b"z", [b"c", b"", b"z"], [10, 0, 5]))
     assert (index.first_key, index.last_key, index.separators) == (b"a", b"z", [b"c", b"", b"z"])
     assert list(index.bounds) == [0, 10, 10, 15]
@@ -143,7 +143,7 @@ def test_index_and_footer_come_back_whole() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 5, 20, 26])
-def test_bytes_that_are_no_index_are_refused(cut: int) -> None:
+def test_malformed_index_is_rejected(cut: int) -> None:
     data = encode_index(b"a", b"z", [b"c"], [10])
     with pytest.raises(FormatError):
         decode_index(data[:cut])
@@ -151,7 +151,7 @@ def test_bytes_that_are_no_index_are_refused(cut: int) -> None:
         decode_index(data + b"\0")
 
 
-def test_table_under_another_name_or_size_is_not_taken_for_it() -> None:
+def test_table_with_the_wrong_name_or_size_is_rejected() -> None:
     disk, (table,) = written(sample(20))
     disk.files[table_name(8)] = disk.files[table_name(7)].copy_to(disk)
     for number, extra in ((8, 0), (7, 1), (9, 0)):
@@ -160,7 +160,7 @@ def test_table_under_another_name_or_size_is_not_taken_for_it() -> None:
             open_table(disk, meta, BlockCache(0))
 
 
-def test_hidden_ranges_are_half_open_and_only_those_that_touch_the_table() -> None:
+def test_hidden_ranges_are_half_open_and_must_overlap_the_table() -> None:
     _, (table,) = written({b"b": b"", b"d": b"", b"f": b""})
     for start, end in ((b"a", b"b"), (b"g", b"z"), (b"f1", b"z")):
         assert table.without(start, end) is table

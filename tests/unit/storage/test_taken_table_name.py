@@ -1,4 +1,4 @@
-"""A table's name that is taken, by a worker that outlived its process, costs a try and not the node."""
+"""If an orphaned worker has taken a table's file name, the engine retries and the node keeps running."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.unit.storage.lsm_workload import HIGHEST, LOWEST, Clock, check_tidy, 
 from tests.workers import HandWorker
 
 
-def test_a_flush_that_finds_its_tables_name_taken_is_tried_again(tmp_path: Path) -> None:
+def test_flush_is_retried_if_its_table_name_is_taken(tmp_path: Path) -> None:
     worker = HandWorker()
     disk = OsDisk(tmp_path)
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"k"], [b"v"])
     engine.flush()
-    # What an earlier process's worker writes after this one has removed all leftovers.
+    # The worker of an earlier process writes this file after the current process has removed all leftovers.
     (tmp_path / "table-00000001").write_bytes(b"half a table")
     assert worker.work()
     assert engine.flush_due()
@@ -34,7 +34,7 @@ def test_a_flush_that_finds_its_tables_name_taken_is_tried_again(tmp_path: Path)
     disk.close()
 
 
-def test_a_folder_of_the_next_tables_name_is_passed_over(tmp_path: Path) -> None:
+def test_directory_with_the_next_table_name_is_skipped(tmp_path: Path) -> None:
     worker, disk = HandWorker(), OsDisk(tmp_path)
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"k"], [b"v"])
@@ -48,7 +48,7 @@ def test_a_folder_of_the_next_tables_name_is_passed_over(tmp_path: Path) -> None
     disk.close()
 
 
-def test_a_start_that_flushes_passes_over_a_taken_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_at_start_skips_a_taken_name(monkeypatch: pytest.MonkeyPatch) -> None:
     options = EngineOptions(memory_bytes=1 << 20, segment_bytes=200_000)
     disk = MemoryDisk()
     engine = open_lsm(disk, options, HandWorker())

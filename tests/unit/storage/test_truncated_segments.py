@@ -1,4 +1,4 @@
-"""Processes that end while they make a segment of the log, one after the other."""
+"""Repeated crashes during the creation of a log segment."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus_storage.options import EngineOptions
 
 
 def cut_after(disk: MemoryDisk, steps: int) -> bool:
-    """Open an engine, write, and cut that off after so many steps of the disk; say whether it was."""
+    """Open an engine, write, and crash after the given number of disk steps. Return whether the crash happened."""
     left = [steps]
 
     def count_down() -> None:
@@ -27,8 +27,8 @@ def cut_after(disk: MemoryDisk, steps: int) -> bool:
     return left[0] <= 0
 
 
-def test_segments_whose_making_was_cut_off_twice_are_no_damage() -> None:
-    """A kill may leave a segment whose name is only in the system's memory; the next one's must not outlive it."""
+def test_twice_interrupted_segment_creation_is_not_corruption() -> None:
+    """A kill may leave a segment whose name is not durable. The next segment must not survive without it."""
     steps = 1
     while cut_after(first := MemoryDisk(), steps):
         again = 1

@@ -1,4 +1,4 @@
-"""What a verification finds: every damaged byte of every kind of file, or the byte does not matter."""
+"""Verification detects every corrupt byte that matters, in every kind of file."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def manifest(number: int, *edits: Edit) -> bytes:
 
 
 def whole_edit() -> Edit:
-    """Return one edit that says what the stored manifest does."""
+    """Return a single edit that is equivalent to the stored manifest."""
     found = ManifestScan(stored_files().contents[MANIFEST], MANIFEST).whole
     assert found is not None
     return found
@@ -77,12 +77,12 @@ FILTER_AT = decode_footer(stored_files().contents["table-00000005"][-FOOTER_BYTE
 RECORD_BYTES = len(segment(1, 1)) - HEADER_BYTES
 
 
-def test_what_the_engine_leaves_is_whole() -> None:
+def test_files_written_by_the_engine_pass_verification() -> None:
     for files in (stored_files(), stored_files(sealed=False), flushed_files()):
         tables = [name for name in files.list() if name.startswith("table")]
         logs = [name for name in files.list() if name.startswith("log")]
         states = files.states()
-        # Where the node was killed, the next segment may be there; a start removes it.
+        # If the node was killed, the next segment may already exist. A start removes it.
         assert [states.pop(name) for name in logs[1:]] in ([], ["leftover"])
         assert list(states) == [files.only("manifest"), *tables, logs[0]]
         assert set(states.values()) == {"ok"}
@@ -99,7 +99,7 @@ def test_every_byte_of_a_table_matters_and_is_checked(name: str) -> None:
 
 
 def test_every_byte_of_a_closed_log_is_checked_but_those_of_the_seal() -> None:
-    """A torn seal says that the node was killed: all records before it count."""
+    """A torn seal means that the node was killed. All records before it are valid."""
     files = stored_files()
     size = len(files.contents[LOG])
     assert overlooked(files, LOG) == range(size - RECORD_HEAD_BYTES, size)
@@ -110,8 +110,11 @@ def test_every_byte_of_a_closed_log_is_checked_but_those_of_the_seal() -> None:
         assert torn.reopened() == whole
 
 
-def test_the_last_write_of_a_log_that_was_not_closed_is_called_torn() -> None:
-    """The one limit of the format (FORMATS.md, "Recovery"): nothing behind that write says that it was synced."""
+def test_last_write_of_an_unclosed_log_is_reported_as_torn() -> None:
+    """This is the format's only limitation (FORMATS.md, "Recovery").
+
+    No later record shows that the write was synced.
+    """
     files = stored_files(sealed=False)
     last_write = overlooked(files, LOG)
     assert last_write == range(279, len(files.contents[LOG]))
@@ -122,7 +125,7 @@ def test_the_last_write_of_a_log_that_was_not_closed_is_called_torn() -> None:
 
 def test_every_byte_of_a_manifest_is_checked_where_it_matters() -> None:
     assert overlooked(stored_files(), MANIFEST) == range(0)
-    # The last edit here moves a table to another level; without it the table stands where it stood.
+    # The last edit moves a table to another level. Without that edit, the table stays in its old level.
     files = flushed_files()
     move = ManifestScan(files.contents[MANIFEST], MANIFEST).edits[-1]
     assert (len(move.edit.added), move.edit.removed, move.edit.base) == (1, [], None)
@@ -139,7 +142,7 @@ def test_every_byte_of_a_log_base_is_checked() -> None:
     assert overlooked(files, "log-base") == range(0)
 
 
-def test_a_byte_that_is_zero_ahead_of_the_tail_is_a_torn_tail() -> None:
+def test_byte_in_the_zeros_beyond_the_tail_is_a_torn_tail() -> None:
     files = stored_files(sealed=False)
     filled = files.with_file(LOG, files.contents[LOG] + bytes(4096))
     assert report(filled, LOG).notes == []
@@ -148,14 +151,14 @@ def test_a_byte_that_is_zero_ahead_of_the_tail_is_a_torn_tail() -> None:
     assert flipped.reopened() == files.reopened()
 
 
-def test_a_cut_file_is_damaged_at_every_length() -> None:
+def test_file_truncated_to_any_length_is_corrupt() -> None:
     files = stored_files()
     for name in ("table-00000006", MANIFEST):
         for size in range(len(files.contents[name])):
             assert files.with_file(name, files.contents[name][:size]).damage(), f"{name} cut to {size} bytes"
 
 
-def test_all_damage_is_named_and_none_hides_another() -> None:
+def test_all_corruption_is_reported_and_none_masks_another() -> None:
     files = stored_files().without("table-00000006")
     for name, offset in (("table-00000005", 10), ("table-00000005", FILTER_AT), (LOG, 60), (LOG, 300)):
         files = files.flipped(name, offset)
@@ -169,7 +172,7 @@ def test_all_damage_is_named_and_none_hides_another() -> None:
     }
 
 
-def test_a_missing_segment_is_named_where_it_should_be() -> None:
+def test_missing_segment_is_reported_at_its_expected_position() -> None:
     first = segment(1, 1, 2)
     second = segment(2, 3, previous_end=len(first), last_lsn=2)
     third = segment(3, 4, previous_end=len(second), last_lsn=3)
@@ -178,7 +181,7 @@ def test_a_missing_segment_is_named_where_it_should_be() -> None:
     assert files.without("log-00000002").damage() == {
         "log-00000002": [(None, "the file is missing: the log goes on after it")]
     }
-    # What lies in front is missing only where something says that the log begins there.
+    # Earlier segments count as missing only if a file records that the log begins with them.
     assert files.without("log-00000001").damage() == {
         "log-00000001": [(None, "the file is missing: the log goes on after it")]
     }
@@ -189,7 +192,7 @@ def test_a_missing_segment_is_named_where_it_should_be() -> None:
     }
 
 
-def test_a_segment_that_does_not_continue_the_one_before_is_damaged() -> None:
+def test_a_segment_that_does_not_continue_the_one_before_is_corrupt() -> None:
     first = segment(1, 1, 2)
     second = segment(2, 4, previous_end=len(first), last_lsn=3)
     damage = Files({"log-00000001": first, "log-00000002": second}).damage()
@@ -205,7 +208,7 @@ def test_a_segment_that_does_not_continue_the_one_before_is_damaged() -> None:
     assert alien.damage() == {"log-00000001": [(0, "the header belongs to segment 2")]}
 
 
-def test_a_finished_segment_may_have_a_tail_that_was_given_up_but_no_hole() -> None:
+def test_finished_segment_may_have_a_discarded_tail_but_no_hole() -> None:
     first = segment(1, 1, 2)
     second = segment(2, 3, previous_end=len(first), last_lsn=2)
     files = Files({"log-00000001": first + b"torn", "log-00000002": second})
@@ -221,11 +224,11 @@ def test_a_segment_that_was_being_created_is_a_leftover_unless_the_log_begins_th
         files = Files({"log-00000001": first, "log-00000002": unborn})
         assert files.states() == {"log-00000001": "ok", "log-00000002": "leftover"}
     assert Files({"log-00000001": bytes(40)}).states() == {"log-00000001": "leftover"}
-    # A base is named only after its header was synced.
+    # A segment is recorded as the base only after its header has been synced.
     assert Files({"log-base": encode_base(2), "log-00000002": bytes(40)}).states()["log-00000002"] == "damaged"
 
 
-def test_an_unknown_record_and_a_wrong_payload_are_damage() -> None:
+def test_an_unknown_record_and_a_wrong_payload_are_corruption() -> None:
     data = segment(1)
     at = len(data)
     for kind in (99, Kind.RAFT_STATE):
@@ -235,7 +238,7 @@ def test_an_unknown_record_and_a_wrong_payload_are_damage() -> None:
         assert "a newer kvbus wrote it" in what if kind == 99 else "not a group's state" in what
 
 
-def test_a_newer_version_is_named_and_the_rest_is_checked() -> None:
+def test_a_newer_version_is_reported_and_the_rest_is_checked() -> None:
     header = bytearray(manifest_header(7))
     header[12] = 9
     header[8:12] = extend(0, bytes(header[12:])).to_bytes(4, "little")
@@ -246,7 +249,7 @@ def test_a_newer_version_is_named_and_the_rest_is_checked() -> None:
     assert LOG in damage
 
 
-def test_orphans_and_leftovers_are_named_and_are_no_damage() -> None:
+def test_orphans_and_leftovers_are_reported_and_are_not_corruption() -> None:
     files = stored_files()
     files = files.with_file("table-00000099", b"half").with_file("log-00000003", b"old")
     files = files.with_file("space.tmp", b"").with_file("node.json", b"{}").with_file("manifest-00000000", b"")
@@ -258,7 +261,7 @@ def test_orphans_and_leftovers_are_named_and_are_no_damage() -> None:
     assert files.reopened() == stored_files().reopened()
 
 
-def test_a_manifest_that_was_being_written_is_a_leftover_beside_a_whole_one() -> None:
+def test_unfinished_manifest_beside_a_complete_one_is_a_leftover() -> None:
     begun = manifest(2, whole_edit())
     for size in (0, 20, len(begun) - 1):
         files = stored_files().with_file("manifest-00000002", begun[:size])
@@ -269,7 +272,7 @@ def test_a_manifest_that_was_being_written_is_a_leftover_beside_a_whole_one() ->
     assert (both.states()["manifest-00000002"], both.states()[MANIFEST]) == ("ok", "leftover")
 
 
-def test_without_a_whole_manifest_everything_else_is_checked_by_itself() -> None:
+def test_without_a_valid_manifest_the_other_files_are_checked_individually() -> None:
     files = stored_files().flipped(MANIFEST, 100).flipped("table-00000005", 0)
     states = files.states()
     assert (states[MANIFEST], states["table-00000005"], states["table-00000006"]) == ("damaged", "damaged", "ok")
@@ -277,7 +280,7 @@ def test_without_a_whole_manifest_everything_else_is_checked_by_itself() -> None
     assert files.damage()[MANIFEST] == [(49, "the record fails its check, and a whole one follows at byte 170")]
 
 
-def test_edits_that_do_not_go_together_are_damage() -> None:
+def test_inconsistent_edits_are_corruption() -> None:
     files = stored_files().with_file(MANIFEST, manifest(1, whole_edit(), Edit(removed=[99])))
     ((offset, what),) = files.damage()[MANIFEST]
     assert what == "the edit removes table 99, which is not there"
@@ -286,7 +289,7 @@ def test_edits_that_do_not_go_together_are_damage() -> None:
     assert alien.damage()["manifest-00000003"] == [(0, "the manifest's header belongs to manifest 4")]
 
 
-def test_tables_of_one_run_that_overlap_are_damage() -> None:
+def test_tables_of_one_run_that_overlap_are_corruption() -> None:
     edit = whole_edit()
     same = Edit(added=[AddedTable(1, 0, each.meta) for each in edit.added], base=edit.base, flushed_lsn=6)
     ((offset, what),) = stored_files().with_file(MANIFEST, manifest(1, same)).damage()[MANIFEST]
@@ -318,7 +321,7 @@ def test_the_memory_engines_log_is_checked_too() -> None:
     assert list(files.flipped("log-00000001", 50).damage()) == ["log-00000001"]
 
 
-def test_what_the_disk_cannot_read_is_damage_of_that_place_alone() -> None:
+def test_read_error_marks_only_that_location_as_corrupt() -> None:
     disk = MemoryDisk()
     filled_engine(disk, HandWorker()).close()
     for name in disk.list():
@@ -331,7 +334,7 @@ def test_what_the_disk_cannot_read_is_damage_of_that_place_alone() -> None:
         file.unreadable = range(0)
 
 
-def test_a_leftover_that_cannot_be_opened_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unopenable_leftover_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
     filled_engine(disk, HandWorker()).close()
     disk.create("table-00000099")
@@ -348,7 +351,7 @@ def test_a_leftover_that_cannot_be_opened_is_passed_over(monkeypatch: pytest.Mon
     assert "damaged" not in reports.values()
 
 
-def test_a_file_that_this_user_may_not_read_is_not_called_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_is_not_reported_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
     open_engine(disk, EngineOptions()).apply([b"k"], [b"1"])
 
@@ -361,7 +364,7 @@ def test_a_file_that_this_user_may_not_read_is_not_called_damaged(monkeypatch: p
         list(verify(disk))
 
 
-def test_a_crash_is_no_damage_whenever_it_comes() -> None:
+def test_crash_at_any_step_is_not_corruption() -> None:
     disk, images = MemoryDisk(), list[MemoryDisk]()
     rng = Random(7)
     disk.on_step = lambda: images.append(disk.crash(rng))
@@ -371,7 +374,7 @@ def test_a_crash_is_no_damage_whenever_it_comes() -> None:
         assert Files({name: image.read(name) for name in image.list()}).damage() == {}
 
 
-def test_a_missing_manifest_is_named_and_the_log_is_taken_as_it_is() -> None:
+def test_missing_manifest_is_reported_and_the_log_is_checked_as_is() -> None:
     files = stored_files()
     left = Files({name: data for name, data in files.contents.items() if name != MANIFEST})
     assert left.damage() == {

@@ -1,4 +1,4 @@
-"""Plans are data: what was drawn is written, read and shortened again."""
+"""Torture plans: generation, serialization and shrinking."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvbus.torture.swarm.draw import draw_swarm_plan
 
 
 @pytest.mark.parametrize("seed", range(4 * len(THEMES)))
-def test_a_plan_that_was_written_reads_back_equal(seed: int) -> None:
+def test_plan_round_trips(seed: int) -> None:
     plan = draw_plan(seed)
     assert read_plan(plan.to_json()) == plan
     assert draw_plan(seed) == plan
 
 
-def test_every_kind_of_fault_is_drawn_by_some_seed_but_for_the_jobs_own() -> None:
+def test_every_fault_kind_except_job_specific_ones_is_drawn_by_some_seed() -> None:
     drawn = {fault.kind for seed in range(200) for mode in ("ap", "cp") for fault in draw_plan(seed, mode=mode).faults}
     drawn |= {fault.kind for seed in range(200) for fault in draw_swarm_plan(seed).faults}
     assert drawn == set(FAULT_FIELDS)
@@ -61,13 +61,13 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"theme": "swarm", "layout": "east=2"}, "does not have 5 nodes"),
     ],
 )
-def test_a_wrong_plan_is_refused_and_what_is_wrong_is_named(change: dict[str, object], named: str) -> None:
+def test_invalid_plan_is_rejected_with_the_reason(change: dict[str, object], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         read_plan(json.dumps(json.loads(Plan(seed=1).to_json()) | change))
 
 
 @pytest.mark.parametrize("text", ["", "{", "[1]", '"plan"'])
-def test_what_is_no_plan_at_all_is_refused(text: str) -> None:
+def test_input_that_is_not_a_plan_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="plan"):
         read_plan(text)
 

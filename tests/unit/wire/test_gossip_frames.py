@@ -1,4 +1,4 @@
-"""Digests of gossip: they round trip, are small, and nothing else is taken."""
+"""Gossip digests: round trips, size, and rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def digests(draw: st.DrawFn) -> Digest:
 
 
 @given(digests())
-def test_a_digest_comes_back_as_it_was(digest: Digest) -> None:
+def test_digest_round_trips(digest: Digest) -> None:
     assert CODEC.decode(CODEC.encode(digest)) == digest
 
 
@@ -37,12 +37,12 @@ def test_a_digest_of_a_hundred_members_has_less_than_16_kb() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_random_bytes_are_rejected(noise: bytes) -> None:
     with pytest.raises(PeerProtocolError):
         CODEC.decode(noise)
 
 
-def test_every_damaged_byte_and_every_cut_is_found() -> None:
+def test_every_corrupt_byte_and_truncation_is_detected() -> None:
     frame = CODEC.encode(DIGEST)
     damaged = [frame[:i] + bytes([frame[i] ^ 1 << bit]) + frame[i + 1 :] for i in range(len(frame)) for bit in range(8)]
     for wrong in (*damaged, *(frame[:i] for i in range(len(frame))), frame + b"\0"):
@@ -51,12 +51,12 @@ def test_every_damaged_byte_and_every_cut_is_found() -> None:
 
 
 @pytest.mark.parametrize("codec", [DigestCodec("other", "agreed"), DigestCodec("demo", "other")])
-def test_another_clusters_digest_is_refused(codec: DigestCodec) -> None:
+def test_another_clusters_digest_is_rejected(codec: DigestCodec) -> None:
     with pytest.raises(PeerProtocolError, match="another cluster"):
         CODEC.decode(codec.encode(DIGEST))
 
 
-def test_a_later_version_is_refused_as_such() -> None:
+def test_newer_version_is_rejected_with_a_version_error() -> None:
     body = b"\2" + CODEC.encode(DIGEST)[1:-4]
     with pytest.raises(PeerProtocolError, match="version 2"):
         CODEC.decode(body + crc32(body).to_bytes(4, "little"))
@@ -72,6 +72,6 @@ def test_a_later_version_is_refused_as_such() -> None:
     ],
     ids=["its sender is no member", "its sender has no heartbeat", "it suspects no member", "it suspects its sender"],
 )
-def test_what_cannot_be_is_refused(digest: Digest) -> None:
+def test_invalid_digest_is_rejected(digest: Digest) -> None:
     with pytest.raises(PeerProtocolError, match="is not there"):
         CODEC.decode(CODEC.encode(digest))

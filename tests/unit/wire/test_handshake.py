@@ -1,4 +1,4 @@
-"""Who may open a link."""
+"""The peer handshake, which decides whether a node may open a link."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_member_is_accepted_and_remembered() -> None:
      ({"name": "n1"}, "initial_members"), ({"to": "n3"}, "this is n1, not n3"),
      ({"node_id": "id9"}, "data directory since"), ({"incarnation": 4}, "stop the older process")],
 )  # fmt: skip
-def test_a_refusal_names_the_mend_and_remembers_nothing(change: dict[str, object], reason: str) -> None:
+def test_rejection_names_the_fix_and_records_nothing(change: dict[str, object], reason: str) -> None:
     shake = handshake(n2=Known("id2", 5))
     refused = shake.judge(decode_hello(bytes([HELLO]) + dumps({**_fields(PEER), **change})))
     assert refused is not None
@@ -48,7 +48,7 @@ def test_a_refusal_names_the_mend_and_remembers_nothing(change: dict[str, object
     assert shake.known == {"n2": Known("id2", 5)}
 
 
-def test_two_clusters_of_one_name_refuse_and_forget_each_other() -> None:
+def test_two_clusters_with_the_same_name_reject_and_forget_each_other() -> None:
     ours = handshake(n2=Known("id2", 5))
     theirs = replace(PEER, node_id="id9", incarnation=6)
     refused = ours.judge(replace(theirs, to="n1", knows="id8"))
@@ -56,19 +56,19 @@ def test_two_clusters_of_one_name_refuse_and_forget_each_other() -> None:
     assert "another cluster" in refused.reason
     assert not refused.fences
     assert ours.known == {"n2": Known("id2", 5)}
-    # A member with a new directory does not know this one yet, or as it is.
+    # A member with a new directory either does not know this node yet or knows its current identity.
     assert ours.judge(replace(theirs, to="n1")) is None
     assert handshake(n2=Known("id2", 5)).judge(replace(theirs, to="n1", knows="id1")) is None
 
 
-def test_the_same_start_may_come_again_and_a_later_one_replaces_it() -> None:
+def test_same_incarnation_may_reconnect_and_a_later_one_replaces_it() -> None:
     shake = handshake(n2=Known("id2", 5))
     assert shake.judge(PEER) is None
     assert shake.judge(replace(PEER, incarnation=6)) is None
     assert shake.judge(PEER) is not None
 
 
-def test_a_member_whose_directory_was_replaced_is_told_so_at_each_hello_of_that_start() -> None:
+def test_member_with_a_replaced_directory_is_notified_on_every_hello() -> None:
     shake = handshake(n2=Known("id2", 5))
     new = replace(PEER, node_id="id9", incarnation=6, joined=False)
     for hello in (new, new, replace(new, joined=True)):
@@ -79,13 +79,13 @@ def test_a_member_whose_directory_was_replaced_is_told_so_at_each_hello_of_that_
     assert not shake.is_to_fill(later)
 
 
-def test_a_new_directory_too_soon_after_the_last_start_is_told_how_long_to_wait() -> None:
+def test_new_directory_too_soon_after_the_last_start_gets_a_wait_time() -> None:
     refused = handshake(n2=Known("id2", 5)).judge(replace(PEER, node_id="id9", incarnation=4, joined=False))
     assert refused is not None
     assert "start it again in 30 s" in refused.reason
 
 
-def test_a_member_that_nobody_has_met_before_is_new_and_one_that_was_killed_before_it_knew_is_told_again() -> None:
+def test_unknown_member_is_new_but_must_rebuild_if_killed_before_joining() -> None:
     shake = handshake()
     new = replace(PEER, joined=False)
     assert shake.judge(new) is None
@@ -95,7 +95,7 @@ def test_a_member_that_nobody_has_met_before_is_new_and_one_that_was_killed_befo
     assert shake.is_to_fill(again)
 
 
-def test_what_a_peer_says_of_this_nodes_directory_is_new_once() -> None:
+def test_each_peer_verdict_on_the_local_directory_is_reported_once() -> None:
     shake = Handshake(OWN, MEMBERS, {}, joined=False)
     assert [shake.welcomed(fills) for fills in (False, False, True, True, False)] == [True, False, True, False, False]
     assert (shake.own.joined, shake.filling) == (True, True)
@@ -105,7 +105,7 @@ def _fields(hello: Hello) -> dict[str, object]:
     return {name: getattr(hello, name) for name in Hello.__slots__}
 
 
-def test_welcomes_say_who_welcomes_and_those_of_earlier_versions_do_not() -> None:
+def test_welcome_identifies_its_sender_except_from_older_versions() -> None:
     for fills in (False, True):
         assert decode_welcome(encode_welcome(OWN, fills=fills)) == (fills, OWN)
     assert [decode_welcome(frame) for frame in (b"\x02", b"\x02\x01")] == [(False, None), (True, None)]
@@ -117,7 +117,7 @@ def test_hellos_round_trip() -> None:
 
 @pytest.mark.parametrize("name", Hello.__slots__)
 @pytest.mark.parametrize("value", [None, -1, 1.5, b"x", [], True])
-def test_a_field_of_another_type_is_refused(name: str, value: object) -> None:
+def test_a_field_of_another_type_is_rejected(name: str, value: object) -> None:
     if name == "joined" and value is True:
         value = 1
     if name in ("former_ids", "features") and value == []:
@@ -127,7 +127,7 @@ def test_a_field_of_another_type_is_refused(name: str, value: object) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_refused(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected(data: bytes) -> None:
     for frame in (data, bytes([HELLO]) + data):
         with pytest.raises(PeerProtocolError):
             decode_hello(frame)
@@ -138,7 +138,7 @@ def topology(*names: str) -> Topology:
     return Topology.first(members=members, partitions=4, replicas=2)
 
 
-def test_who_has_left_is_fenced_and_told_so_whatever_topology_it_knows() -> None:
+def test_departed_member_is_fenced_and_notified_regardless_of_its_topology() -> None:
     known = topology("n1", "n2", "n3")
     known.renew(lost(known.state, "n2"))
     shake = Handshake(OWN, known.index, {}, joined=True, topology=known)
@@ -148,7 +148,7 @@ def test_who_has_left_is_fenced_and_told_so_whatever_topology_it_knows() -> None
     assert "join anew with an empty data directory" in refused.reason
 
 
-def test_who_joined_under_a_newer_topology_is_asked_to_wait_and_then_accepted() -> None:
+def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> None:
     known = topology("n1", "n2")
     shake = Handshake(OWN, known.index, {}, joined=True, topology=known)
     newcomer = replace(PEER, name="n3", epoch=2)
@@ -162,7 +162,7 @@ def test_who_joined_under_a_newer_topology_is_asked_to_wait_and_then_accepted() 
     assert shake.own.epoch == 2
 
 
-def test_a_later_member_of_a_name_is_not_taken_for_the_one_that_left() -> None:
+def test_new_member_with_a_reused_name_is_not_mistaken_for_the_old_one() -> None:
     known = topology("n1", "n2", "n3")
     shake = Handshake(OWN, known.index, {"n2": Known("id2", 5)}, joined=True, topology=known)
     known.renew(lost(known.state, "n2"))

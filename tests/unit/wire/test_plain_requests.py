@@ -1,4 +1,4 @@
-"""What is read and written by hand is what the CBOR library reads and writes."""
+"""The fast-path codec for plain requests and replies agrees with the CBOR library."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def fields_of(number: int, keyspace: str, key: bytes, value: bytes | None) -> di
 
 
 @given(REQUESTS)
-def test_a_plain_request_is_read_and_none_with_an_option(asked: tuple[int, str, bytes, bytes | None]) -> None:
+def test_fast_path_parses_only_requests_without_options(asked: tuple[int, str, bytes, bytes | None]) -> None:
     assert plain_request(dumps(fields_of(*asked))) == asked
     assert plain_request(dumps({**fields_of(*asked), "deadline_ms": 5})) is None
 
 
 @given(REQUESTS, st.binary(max_size=2))
-def test_a_changed_body_is_read_as_the_decoder_does_or_left_to_it(
+def test_mutated_body_is_parsed_like_the_decoder_or_left_to_it(
     asked: tuple[int, str, bytes, bytes | None], put_in: bytes
 ) -> None:
     body = dumps(fields_of(*asked))
@@ -41,7 +41,7 @@ def test_a_changed_body_is_read_as_the_decoder_does_or_left_to_it(
 
 
 @given(NUMBERS | st.just(2**53 - 1), NUMBERS | st.just(2**63) | VALUES, st.none() | VALUES)
-def test_a_plain_reply_has_the_encoders_bytes(number: int, token: int | bytes, value: bytes | None) -> None:
+def test_plain_reply_matches_the_cbor_encoder(number: int, token: int | bytes, value: bytes | None) -> None:
     op, name = "put" if value is None else "get", "rev" if isinstance(token, int) else "ctx"
     call = Call(ClientOrigin(b"", False), number, op, op, 1, False, name)
     call.settle(0, token, None if value is None else [value])

@@ -1,4 +1,4 @@
-"""Finished calls to reply bodies."""
+"""Encoding of completed calls as reply bodies."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_failed_operation_fails_its_call(op: str) -> None:
     assert reply(failed) == {"id": 7, "ok": False, "error": error}
 
 
-def test_an_error_of_the_whole_call_stands_alone() -> None:
+def test_call_level_error_is_the_only_content_of_the_reply() -> None:
     failed = call("mget", "get", 3)
     failed.error = Overloaded("busy", details={"retry_after_ms": 20})
     answered = reply(failed)
@@ -67,7 +67,7 @@ def test_a_batch_lists_errors_by_index_in_order() -> None:
     ]
 
 
-def test_degraded_receipt_and_explain_are_told_when_they_are_there() -> None:
+def test_degraded_receipt_and_explain_are_included_when_present() -> None:
     get = call("get", "get")
     get.note_degraded(2)
     get.note_degraded(1)
@@ -87,7 +87,7 @@ def test_fields_of_a_node_request_are_the_reply() -> None:
     assert reply(ping) == {"id": 7, "ok": True, "epoch": 1}
 
 
-def test_what_no_longer_fits_gets_too_large_and_the_reply_keeps_its_limit() -> None:
+def test_results_over_the_reply_limit_get_too_large() -> None:
     limit = 100_000
     get = call("mget", "get", 40)
     get.values = [[bytes(9000)] for _ in range(40)]
@@ -102,7 +102,7 @@ def test_what_no_longer_fits_gets_too_large_and_the_reply_keeps_its_limit() -> N
     assert [index for index, token in enumerate(answered["ctxs"]) if token is None] == refused
 
 
-def test_a_batch_that_fits_is_whole() -> None:
+def test_batch_that_fits_is_returned_in_full() -> None:
     get = call("mget", "get", 40)
     get.values = [[bytes(2000)] for _ in range(40)]
     get.tokens = [bytes(65)] * 40
@@ -124,6 +124,6 @@ def test_lists_of_values_are_encoded_as_cbor2_does(lists: list[list[bytes]]) -> 
 
 
 @pytest.mark.parametrize("size", [0, 1, 23, 24, 255, 256, 65_535, 65_536, 1 << 20])
-def test_heads_of_every_width_are_encoded_as_cbor2_does(size: int) -> None:
+def test_cbor_headers_of_every_width_match_cbor2(size: int) -> None:
     for lists in ([[bytes(size)]], [[b"x"]] * min(size, 70_000), [[bytes(size)], [b""]]):
         assert with_lists_of_one({}, "values", lists) == dumps({"values": lists})

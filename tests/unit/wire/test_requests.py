@@ -1,4 +1,4 @@
-"""Client frames to columns: what is taken, what is refused with which code, and what travels together."""
+"""Parsing of client frames into columns: validation, error codes and batching."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_every_option_arrives() -> None:
     assert scan.with_ttl
 
 
-def test_a_flag_that_is_false_and_an_absent_token_ask_for_nothing() -> None:
+def test_false_flag_and_absent_token_have_no_effect() -> None:
     _, refused = taken(
         {"id": 1, "op": "get", "key": b"k", "receipt": False, "explain": False, "stale": False},
         {"id": 2, "op": "put", "key": b"k", "value": b"v", "ctx": None},
@@ -150,17 +150,17 @@ def test_a_flag_that_is_false_and_an_absent_token_ask_for_nothing() -> None:
         ({"op": "put", "key": b"k", "value": b"", "ctx": bytes(600)}, "too_large"),
     ],
 )  # fmt: skip
-def test_a_request_that_breaks_a_rule_is_refused_with_its_code(fields: dict[str, Any], expected: str) -> None:
+def test_a_request_that_breaks_a_rule_is_rejected_with_its_code(fields: dict[str, Any], expected: str) -> None:
     assert code({"id": 1, **fields}) == expected
 
 
 @pytest.mark.parametrize("request_id", [None, -1, 1 << 53, "text", bytes(17), 1.5, True])
-def test_an_id_of_another_shape_is_refused(request_id: object) -> None:
+def test_an_id_of_another_shape_is_rejected(request_id: object) -> None:
     assert code({"id": request_id, "op": "ping"}) == "bad_request"
 
 
 @pytest.mark.parametrize("request_id", [0, 23, 24, 255, 256, 1 << 16, 1 << 32, (1 << 53) - 1, b"", b"x", bytes(16)])
-def test_the_id_that_stands_first_is_found_without_decoding(request_id: int | bytes) -> None:
+def test_leading_id_is_found_without_decoding(request_id: int | bytes) -> None:
     body = dumps({"id": request_id, "op": "ping"})
     assert leading_id(body) == request_id
     assert leading_id(b"\xb8\x01" + body[1:]) == request_id
@@ -174,11 +174,11 @@ def test_the_id_that_stands_first_is_found_without_decoding(request_id: int | by
      dumps({"op": "ping", "id": 1}), dumps({"id": None}), dumps({"id": 1 << 53}),
      dumps({"id": bytes(17)}), dumps({"id": "text"}), dumps([1, 2, 3, 4, 5])],
 )  # fmt: skip
-def test_where_no_id_stands_first_none_is_guessed(body: bytes) -> None:
+def test_id_is_not_guessed_if_it_is_not_the_first_field(body: bytes) -> None:
     assert leading_id(body) is None
 
 
-def test_a_shed_request_is_told_with_its_id_wherever_that_stands() -> None:
+def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
     collector = intake()
     for body in (dumps({"id": 7, "op": "ping"}), dumps({"op": "ping", "id": 8}), b"\xff"):
         collector.shed(ORIGIN, body)
@@ -186,7 +186,7 @@ def test_a_shed_request_is_told_with_its_id_wherever_that_stands() -> None:
     assert told == [(7, "overloaded"), (8, "overloaded"), (None, "overloaded")]
 
 
-def test_what_waited_has_less_time_left_in_steps_that_share_columns() -> None:
+def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> None:
     collector, tick = intake(), Tick(0.0, 0)
     for number, waited_ms in enumerate((0, 49, 60, 99, 1234)):
         collector.add(ORIGIN, dumps({"id": number, "op": "get", "key": b"k"}), waited_ms)
@@ -201,7 +201,7 @@ def test_what_waited_has_less_time_left_in_steps_that_share_columns() -> None:
      ({"deadline_ms": 100}, 90, "overloaded"), ({"deadline_ms": "soon"}, 9000, "bad_request"),
      ({"deadline_ms": None}, 4500, "overloaded"), ({"deadline_ms": 0}, 60, "bad_request")],
 )  # fmt: skip
-def test_what_waited_until_its_deadline_is_not_begun(
+def test_request_that_waited_past_its_deadline_is_not_started(
     fields: dict[str, object], waited_ms: int, expected: str | None
 ) -> None:
     collector, tick = intake(), Tick(0.0, 0)
@@ -212,11 +212,11 @@ def test_what_waited_until_its_deadline_is_not_begun(
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"\x80", b"\xa1\x01\x02", dumps({"id": 1, "op": "ping"}) + b"\0"])
-def test_what_is_not_one_strict_map_is_refused(body: bytes) -> None:
+def test_body_that_is_not_one_strict_map_is_rejected(body: bytes) -> None:
     assert code(body) == "bad_request"
 
 
-def test_a_refused_request_leaves_no_trace_in_the_columns_of_others() -> None:
+def test_a_rejected_request_leaves_no_trace_in_the_columns_of_others() -> None:
     good = {"id": 1, "op": "mput", "keys": [b"a"], "values": [b"1"]}
     tick, refused = taken(good, {"id": 2, "op": "mput", "keys": [b"b", b"c"], "values": [b"1", bytes(17)]}, good)
     assert [call.id for call in refused] == [2]
@@ -259,7 +259,7 @@ names = st.sampled_from(
     ["get", "put", "mget", "mput", "delete", "scan", "hello", "ping", "topology", "stats", "cas", None]
 ))  # fmt: skip
 @settings(max_examples=300)
-def test_every_frame_is_taken_whole_or_refused_whole(fields: dict[Any, Any], op: str | None) -> None:
+def test_every_frame_is_accepted_or_rejected_as_a_whole(fields: dict[Any, Any], op: str | None) -> None:
     body = dumps({"id": 1, **({"op": op} if op else {}), **fields})
     for origin in (ORIGIN, PEER):
         tick, refused = taken(body, origin=origin)
@@ -271,19 +271,19 @@ def test_every_frame_is_taken_whole_or_refused_whole(fields: dict[Any, Any], op:
 
 
 @pytest.mark.parametrize("fields", [{"op": "x" * 100_000}, {"op": "get", "ks": "x" * 100_000}, {"y" * 100_000: 1}])
-def test_an_error_is_short_whatever_the_request_was(fields: dict[str, object]) -> None:
+def test_error_message_is_short_for_any_request(fields: dict[str, object]) -> None:
     _, (call,) = taken({"id": 1, "op": "ping", **fields})
     assert len(encode_reply(call, 1 << 20)) < 1000
 
 
-def test_contexts_that_would_overfill_the_reply_are_refused() -> None:
+def test_contexts_that_would_overfill_the_reply_are_rejected() -> None:
     contexts = [bytes(60_000)] * 40
     assert code(
         {"id": 1, "op": "mput", "keys": [b"%d" % i for i in range(40)], "values": [b""] * 40, "ctxs": contexts}
     ) == ("too_large")
 
 
-def test_a_refused_request_holds_on_to_nothing_of_the_turn_it_came_in() -> None:
+def test_rejected_request_retains_nothing_from_its_tick() -> None:
     class Turn:
         pass
 
