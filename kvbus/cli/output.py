@@ -83,7 +83,7 @@ def no_key_begins(prefix: bytes, keyspace: str, ways: str) -> str:
 
 
 def exit_code(error: KvbusError) -> int:
-    """Return the process's exit code for a failure. Source: docs/OPERATING.md, "Exit codes"."""
+    """Return the process's exit code for a failure. Source: docs/CLI.md, "Exit codes"."""
     if not isinstance(error, ClientError):
         return EXIT_ERROR
     if _code(error) == "no_quorum":

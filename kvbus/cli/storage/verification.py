@@ -1,6 +1,6 @@
 """``kvbus verify``: check a stopped node's data for corruption.
 
-Source: docs/OPERATING.md, "Looking at the files".
+Source: docs/STORAGE.md, "Verifying a data directory".
 """
 
 from __future__ import annotations
