@@ -1,4 +1,4 @@
-"""The cluster that the clients in other languages talk to, and those clients."""
+"""Fixtures for a shared cluster and for the JavaScript and C clients that connect to it."""
 
 from __future__ import annotations
 
@@ -19,27 +19,25 @@ OpenClient = Callable[[str, str], ForeignClient]
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Run three nodes for as long as there are tests that use them; whoever harms one fixes it."""
+    """Run a three-node cluster for the session. A test that injects a fault must repair the cluster."""
     with local_cluster(tmp_path_factory.mktemp("interop") / "cluster", settings=TWO_KEYSPACES) as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def node_program() -> list[str]:
-    """Give the Node client's command."""
     return node_command()
 
 
 @pytest.fixture(scope="session")
 def c_program(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """Give the C client's command."""
     return c_command(tmp_path_factory.mktemp("c_client"))
 
 
-# The clients come before the cluster: where they cannot be made, none is started for nothing.
+# The clients are built first, so that no cluster is started if a toolchain is missing.
 @pytest.fixture(scope="session", params=[f"{language}-{socket}" for language in LANGUAGES for socket in SOCKETS])
 def client(request: pytest.FixtureRequest) -> Iterator[ForeignClient]:
-    """Give a client of each language on each kind of socket, connected to the first node."""
+    """Yield a client for each language and socket type, connected to the first node."""
     language, _, socket = request.param.partition("-")
     command: list[str] = request.getfixturevalue(f"{language}_program")
     cluster: LocalCluster = request.getfixturevalue("cluster")
@@ -50,7 +48,7 @@ def client(request: pytest.FixtureRequest) -> Iterator[ForeignClient]:
 
 @pytest.fixture(scope="module")
 def open_client(request: pytest.FixtureRequest) -> Iterator[OpenClient]:
-    """Open a DEALER of a language to a node, both given by name, for the tests of one file."""
+    """Yield a function that opens a DEALER client, given a language and a node name. The module shares the clients."""
     opened: dict[tuple[str, str], ForeignClient] = {}
 
     def open_it(language: str, node: str) -> ForeignClient:
@@ -67,5 +65,5 @@ def open_client(request: pytest.FixtureRequest) -> Iterator[OpenClient]:
 
 @pytest.fixture
 def key(request: pytest.FixtureRequest) -> bytes:
-    """Give a key that no other test uses; others may begin with it."""
+    """Return a key that is unique to the test. The test may also use it as a prefix."""
     return f"{request.node.name} ".encode()

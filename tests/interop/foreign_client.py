@@ -1,10 +1,12 @@
-"""A client in another language: a process that reads requests as lines and prints the replies it got.
+"""Driver for a client in another language, which runs as a subprocess and speaks a line protocol.
 
-A line is an operation and its fields: ``put key=6b value=00ff ctx=null w=2``. Bytes are hexadecimal, lists have commas;
-``64:`` before bytes puts CBOR's tag 64 around them. ``null``, ``undefined``, ``true`` and ``false`` are CBOR's, and a
-number with a point is a float. The client sends what it reads at once. At an empty line it waits for the replies that
-it has not got yet, and prints all since the last empty line in the order in which they came, each as one line of JSON:
-``[number of the request, reply]``, with ``{"hex": …}`` where the reply has bytes.
+Each input line is an operation and its fields: ``put key=6b value=00ff ctx=null w=2``. Bytes are hexadecimal and lists
+are comma-separated. The prefix ``64:`` wraps bytes in CBOR tag 64. ``null``, ``undefined``, ``true`` and ``false`` are
+the CBOR constants, and a number with a decimal point is a float.
+
+The client sends each request as soon as it reads the line. On an empty line it waits for the outstanding replies and
+prints all replies since the previous empty line in order of arrival. Each reply is one line of JSON, ``[request number,
+reply]``, in which bytes appear as ``{"hex": …}``.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ Field = bytes | str | int | float | None | Sequence[bytes | str | None]
 
 
 def tagged(data: bytes) -> str:
-    """Return the text of bytes inside tag 64, as a typed array of JavaScript becomes."""
+    """Format bytes wrapped in CBOR tag 64, which is how a JavaScript typed array is encoded."""
     return f"64:{data.hex()}"
 
 
 def request_line(op: str, **fields: Field) -> str:
-    """Return a request as a line. A ``str`` stands there as it is: a text, a constant, or tagged bytes."""
+    """Format a request as a line. A ``str`` (text, a constant or tagged bytes) is inserted unchanged."""
     return " ".join([op, *(f"{name}={_text(value)}" for name, value in fields.items())])
 
 
@@ -47,7 +49,7 @@ def _bytes_again(found: dict[str, object]) -> object:
 
 
 class ForeignClient:
-    """One client process and its one connection. ``arrivals`` are the last requests' numbers as their replies came."""
+    """A client process with one connection. ``arrivals`` lists the latest requests' numbers in reply order."""
 
     def __init__(
         self, command: Sequence[str], address: str, socket: str = "dealer", key: ClientKey | None = None
@@ -72,7 +74,7 @@ class ForeignClient:
         return self.ask_all([request_line(op, **fields)])[0]
 
     def ask_all(self, lines: Sequence[str]) -> list[Reply]:
-        """Send requests without waiting in between; return their replies in the order of ``lines``."""
+        """Pipeline the requests and return their replies in the order of ``lines``."""
         stdin, stdout = self._process.stdin, self._process.stdout
         assert stdin is not None
         assert stdout is not None
@@ -92,7 +94,7 @@ class ForeignClient:
         return number, reply
 
     def put(self, key: bytes, value: bytes, ctx: bytes | None = None) -> bytes:
-        """Write a value; return the context of the write."""
+        """Write a value and return the write's context."""
         return bytes_of(self.ask("put", key=key, value=value, ctx=ctx), "ctx")
 
     def get(self, key: bytes) -> tuple[list[bytes], bytes]:
@@ -101,7 +103,7 @@ class ForeignClient:
         return values_of(reply), bytes_of(reply, "ctx")
 
     def close(self) -> None:
-        """End the process; it must have met no fault."""
+        """Stop the process and assert that it reported no error."""
         with self._process, ExitStack() as unless_it_ends:
             unless_it_ends.callback(self._process.kill)
             _, complaint = self._process.communicate("", timeout=10)
@@ -123,7 +125,7 @@ def values_of(reply: Reply) -> list[bytes]:
 
 
 def error_of(reply: Reply) -> dict[str, object]:
-    """Return a refusal's error without its message, which every refusal must have."""
+    """Return a reply's error without the message, after asserting that it has one."""
     assert reply["ok"] is False, reply
     error = dict(cast("dict[str, object]", reply["error"]))
     assert isinstance(error.pop("message"), str)

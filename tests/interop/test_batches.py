@@ -1,4 +1,4 @@
-"""What the protocol page promises for requests with many keys: mget, mput and scan."""
+"""Protocol conformance of the multi-key operations mget, mput and scan."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ REPLY_BYTES = 4_194_304
 
 
 def _errors(reply: Reply) -> dict[int, dict[str, object]]:
-    """Return the errors of single keys, each by its place in the batch and without its message."""
+    """Return the per-key errors by batch index, without their messages."""
     assert reply["ok"] is True, reply
     pairs = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
     return {index: {name: error[name] for name in error if name != "message"} for index, error in pairs}
 
 
-def test_a_batch_answers_in_the_order_of_its_keys(client: ForeignClient, key: bytes) -> None:
+def test_batch_replies_are_in_key_order(client: ForeignClient, key: bytes) -> None:
     keys = [key + name for name in (b"z", b"a", b"m\x00")]
     put = client.ask("mput", keys=keys, values=[b"1", tagged(b"2"), b""])
     assert (put["ok"], put["errors"]) == (True, [])
@@ -38,7 +38,7 @@ def test_a_batch_has_a_context_for_each_key(client: ForeignClient, key: bytes) -
     assert [sorted(siblings) for siblings in values] == [[b"4"], [b"2", b"5"], [b"6"]]
 
 
-def test_a_key_that_fails_leaves_its_batch_ok(client: ForeignClient, key: bytes) -> None:
+def test_failed_key_does_not_fail_the_batch(client: ForeignClient, key: bytes) -> None:
     keys = [key + b"good", key + b"bad"]
     put = client.ask("mput", keys=keys, values=[b"1", b"2"], ctxs=[None, MALFORMED])
     assert _errors(put) == {1: {"code": "bad_request", "definite": True}}
@@ -48,7 +48,7 @@ def test_a_key_that_fails_leaves_its_batch_ok(client: ForeignClient, key: bytes)
     assert client.ask("mget", keys=keys)["values"] == [[b"1"], []]
 
 
-def test_a_demand_that_cannot_be_met_fails_key_by_key(client: ForeignClient, key: bytes) -> None:
+def test_unreachable_strict_quorum_fails_each_key(client: ForeignClient, key: bytes) -> None:
     keys = [key + b"a", key + b"b"]
     refusal = {"code": "no_quorum", "definite": True, "required": 4, "alive": 3}
     put = client.ask("mput", keys=keys, values=[b"1", b"2"], w=4)
@@ -71,7 +71,7 @@ def test_a_batch_over_a_limit_is_refused_as_a_whole(client: ForeignClient, key: 
     assert client.ask("mget", keys=[good, key])["values"] == [[], []]
 
 
-def test_what_does_not_fit_into_a_reply_is_asked_for_again(client: ForeignClient, key: bytes) -> None:
+def test_keys_that_overflow_the_reply_can_be_read_separately(client: ForeignClient, key: bytes) -> None:
     value, keys = bytes(10_240), [key + b"%d" % number for number in range(REPLY_BYTES // 10_240 + 5)]
     assert _errors(client.ask("mput", keys=keys, values=[value] * len(keys))) == {}
     got = client.ask("mget", keys=keys)
@@ -83,7 +83,7 @@ def test_what_does_not_fit_into_a_reply_is_asked_for_again(client: ForeignClient
     assert all(client.get(keys[index])[0] == [value] for index in left_out)
 
 
-def test_a_scan_goes_on_until_its_cursor_is_null(client: ForeignClient, key: bytes) -> None:
+def test_scan_continues_until_the_cursor_is_null(client: ForeignClient, key: bytes) -> None:
     keys = [key + b"%03d" % number for number in range(120)]
     client.ask("mput", keys=keys, values=keys)
     found: dict[bytes, list[bytes]] = {}
@@ -100,7 +100,7 @@ def test_a_scan_goes_on_until_its_cursor_is_null(client: ForeignClient, key: byt
     assert error_of(client.ask("scan", prefix=key, limit=1001)) == {"code": "bad_request", "definite": True}
 
 
-def test_a_scan_tells_what_is_left_of_a_values_life(client: ForeignClient, key: bytes) -> None:
+def test_scan_returns_remaining_ttls(client: ForeignClient, key: bytes) -> None:
     client.ask("put", key=key + b"1", value=b"v")
     assert "ttls_ms" not in client.ask("scan", prefix=key, with_values=True, with_ttl=True)
     client.ask("put", key=key + b"2", value=b"v", ttl_ms=600_000)

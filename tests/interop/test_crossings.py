@@ -1,4 +1,4 @@
-"""Three languages on three nodes share keys, siblings and contexts."""
+"""Clients in three languages share keys, siblings and contexts, each through a different node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Speaker(Protocol):
     """A client of any language."""
 
     def put(self, key: bytes, value: bytes, ctx: bytes | None = None) -> bytes:
-        """Write a value; return the context of the write."""
+        """Write a value and return the write's context."""
         ...
 
     def get(self, key: bytes) -> tuple[list[bytes], bytes]:
@@ -26,19 +26,17 @@ class Speaker(Protocol):
 
 
 class PythonSpeaker:
-    """The project's own client."""
+    """An adapter for the Python client."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     def put(self, key: bytes, value: bytes, ctx: bytes | None = None) -> bytes:
-        """Write a value; return the context of the write."""
         written = self._client.put(key, value, ctx=ctx).ctx
         assert written is not None
         return written
 
     def get(self, key: bytes) -> tuple[list[bytes], bytes]:
-        """Return the sorted siblings and their context."""
         reply = self._client.get(key)
         assert reply.ctx is not None
         return sorted(reply.values), reply.ctx
@@ -46,20 +44,20 @@ class PythonSpeaker:
 
 @pytest.fixture(scope="module")
 def python(cluster: LocalCluster) -> Iterator[Speaker]:
-    """Give the project's own client, connected to the third node."""
+    """Yield the Python client, connected to the third node."""
     with Client(cluster.node("n3").client, routing="direct") as client:
         yield PythonSpeaker(client)
 
 
 @pytest.fixture(params=permutations(("node", "c", "python")), ids="-".join)
 def speakers(request: pytest.FixtureRequest, open_client: OpenClient) -> tuple[Speaker, ...]:
-    """Give a client of each language, each at a node of its own, in every order."""
+    """Return one client per language, each connected to a different node, in every permutation."""
     known: dict[str, Speaker] = {"node": open_client("node", "n1"), "c": open_client("c", "n2")}
     known["python"] = request.getfixturevalue("python")
     return tuple(known[language] for language in request.param)
 
 
-def test_what_one_language_writes_all_others_read(speakers: tuple[Speaker, ...], key: bytes) -> None:
+def test_value_written_in_one_language_is_read_in_the_others(speakers: tuple[Speaker, ...], key: bytes) -> None:
     writer, *readers = speakers
     value = bytes(range(256))
     ctx = writer.put(key, value)
@@ -78,7 +76,7 @@ def test_siblings_of_two_languages_are_resolved_by_the_third(speakers: tuple[Spe
         assert speaker.get(key)[0] == [b"both"]
 
 
-def test_a_context_that_one_language_got_serves_another(speakers: tuple[Speaker, ...], key: bytes) -> None:
+def test_context_from_one_language_works_in_another(speakers: tuple[Speaker, ...], key: bytes) -> None:
     reader, other, writer = speakers
     writer.put(key, b"seen")
     _, ctx = reader.get(key)

@@ -1,4 +1,4 @@
-"""What clients of other languages are told by the last node that is left."""
+"""Replies that clients in other languages get from the only surviving node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REFUSAL = {"code": "no_quorum", "definite": True, "required": 2, "alive": 1}
 
 @pytest.fixture(scope="module")
 def minority(cluster: LocalCluster) -> Iterator[None]:
-    """Kill all nodes but the first, and start them again when this file's tests are through."""
+    """Kill all nodes except the first, and restart them after this module's tests."""
     cluster.kill("n2")
     cluster.kill("n3")
     with cluster.connect("n1") as wire:
@@ -29,13 +29,13 @@ def minority(cluster: LocalCluster) -> Iterator[None]:
 
 @pytest.fixture(params=LANGUAGES)
 def survivor(request: pytest.FixtureRequest, open_client: OpenClient) -> ForeignClient:
-    """Give a client of each language at the node that is left."""
+    """Return a client for each language, connected to the surviving node."""
     client = open_client(request.param, "n1")
     request.getfixturevalue("minority")
     return client
 
 
-def test_an_answer_of_fewer_replicas_than_configured_says_so(survivor: ForeignClient, key: bytes) -> None:
+def test_reply_from_too_few_replicas_is_marked_degraded(survivor: ForeignClient, key: bytes) -> None:
     put = survivor.ask("put", key=key, value=b"v")
     assert (put["ok"], put["degraded"], put["acks"]) == (True, True, 1)
     got = survivor.ask("get", key=key)
@@ -48,7 +48,7 @@ def test_an_answer_of_fewer_replicas_than_configured_says_so(survivor: ForeignCl
         assert (batch["ok"], batch["degraded"], batch["acks"]) == (True, True, 1)
 
 
-def test_a_demand_is_refused_and_nothing_is_written(survivor: ForeignClient, key: bytes) -> None:
+def test_strict_quorum_is_rejected_and_nothing_is_written(survivor: ForeignClient, key: bytes) -> None:
     assert error_of(survivor.ask("put", key=key, value=b"v", w=2)) == REFUSAL
     assert error_of(survivor.ask("delete", key=key, pw=2)) == REFUSAL
     assert error_of(survivor.ask("get", key=key, cl="quorum")) == REFUSAL
@@ -56,7 +56,7 @@ def test_a_demand_is_refused_and_nothing_is_written(survivor: ForeignClient, key
     assert survivor.get(key) == ([], b"")
 
 
-def test_the_topology_says_who_is_down(survivor: ForeignClient) -> None:
+def test_topology_reports_down_nodes(survivor: ForeignClient) -> None:
     nodes = survivor.ask("topology")["nodes"]
     assert isinstance(nodes, list)
     assert [(node["name"], node["status"]) for node in nodes] == [("n1", "up"), ("n2", "down"), ("n3", "down")]

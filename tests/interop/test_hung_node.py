@@ -1,4 +1,4 @@
-"""What clients of other languages are told when a node takes requests and answers none."""
+"""Replies that clients in other languages get while a replica hangs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.live.local_cluster import LocalCluster
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_a_write_whose_outcome_stays_unknown_holds_up_no_other_request(
+def test_write_that_times_out_does_not_block_other_requests(
     request: pytest.FixtureRequest, open_client: OpenClient, language: str, key: bytes
 ) -> None:
     client = open_client(language, "n1")

@@ -1,4 +1,4 @@
-"""Clients in other languages get into a cluster with keys by ZeroMQ's own options."""
+"""Clients in other languages authenticate to a secured cluster with ZeroMQ's CURVE options."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.interop.conftest import LANGUAGES
 from tests.interop.foreign_client import ForeignClient
 
 
-def test_a_client_with_a_key_writes_and_reads(request: pytest.FixtureRequest) -> None:
+def test_client_with_credentials_writes_and_reads(request: pytest.FixtureRequest) -> None:
     commands = [request.getfixturevalue(f"{language}_program") for language in LANGUAGES]
     with TemporaryCluster(1, secure=True) as cluster:
         for command in commands:

@@ -1,4 +1,4 @@
-"""What the protocol page promises for single keys, in two languages and on every kind of socket."""
+"""Protocol conformance of single-key operations, in two languages and on every socket type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EVERY_BYTE = bytes(range(256))
 MALFORMED = b"no context"
 
 
-def test_any_bytes_are_a_key_and_a_value(client: ForeignClient, key: bytes) -> None:
+def test_keys_and_values_are_binary_safe(client: ForeignClient, key: bytes) -> None:
     for value in (EVERY_BYTE, b"", b"\xff" * 10_240):
         binary = key + EVERY_BYTE + b"%d" % len(value)
         client.put(binary, value)
@@ -33,7 +33,7 @@ def test_a_typed_array_is_a_byte_string(client: ForeignClient, key: bytes) -> No
     assert client.ask("get", key=tagged(key))["values"] == [b""]
 
 
-def test_blind_writes_are_siblings_until_a_write_has_seen_them(client: ForeignClient, key: bytes) -> None:
+def test_blind_writes_stay_siblings_until_a_context_covers_them(client: ForeignClient, key: bytes) -> None:
     client.put(key, b"a", ctx=b"")
     own = client.put(key, b"b", ctx=b"")
     seen, ctx = client.get(key)
@@ -44,7 +44,7 @@ def test_blind_writes_are_siblings_until_a_write_has_seen_them(client: ForeignCl
     assert client.get(key)[0] == [b"c", b"d"]
 
 
-def test_a_write_without_a_context_replaces_whatever_is_there(client: ForeignClient, key: bytes) -> None:
+def test_write_without_context_replaces_all_siblings(client: ForeignClient, key: bytes) -> None:
     for value in (b"a", b"b"):
         client.put(key, value, ctx=b"")
     client.put(key, b"c")
@@ -53,7 +53,7 @@ def test_a_write_without_a_context_replaces_whatever_is_there(client: ForeignCli
     assert client.get(key)[0] == []
 
 
-def test_a_deletion_removes_what_its_context_covers(client: ForeignClient, key: bytes) -> None:
+def test_delete_removes_only_versions_covered_by_its_context(client: ForeignClient, key: bytes) -> None:
     client.put(key, b"v")
     assert client.ask("delete", key=key, ctx=b"")["ok"] is True
     values, ctx = client.get(key)
@@ -77,7 +77,7 @@ def test_a_number_above_32_bits_is_an_integer_and_a_float_is_refused(client: For
     assert error_of(client.ask("get", key=key, r=2.5)) == {"code": "bad_request", "definite": True}
 
 
-def test_a_value_is_gone_when_its_time_has_passed(client: ForeignClient, key: bytes) -> None:
+def test_value_expires_after_its_ttl(client: ForeignClient, key: bytes) -> None:
     ctx = bytes_of(client.ask("put", key=key, value=b"v", ttl_ms=1), "ctx")
     for _ in range(1000):
         values, seen = client.get(key)
@@ -86,13 +86,13 @@ def test_a_value_is_gone_when_its_time_has_passed(client: ForeignClient, key: by
     assert (values, seen) == ([], ctx)
 
 
-def test_keyspaces_are_apart(client: ForeignClient, key: bytes) -> None:
+def test_keyspaces_are_isolated(client: ForeignClient, key: bytes) -> None:
     assert client.ask("put", ks="ledger", key=key, value=b"v")["ok"] is True
     assert values_of(client.ask("get", key=key)) == []
     assert values_of(client.ask("get", ks="ledger", key=key)) == [b"v"]
 
 
-def test_a_receipt_and_an_explanation_come_where_they_are_asked_for(client: ForeignClient, key: bytes) -> None:
+def test_receipt_and_explain_are_returned_only_on_request(client: ForeignClient, key: bytes) -> None:
     receipt = client.ask("put", key=key, value=b"v", receipt=True, pw=2)["receipt"]
     told = {"mode": "ap", "acks": 2, "primary": 2, "hinted": 0, "guarantee": "quorum"}
     assert cast("dict[str, object]", receipt).items() >= told.items()
@@ -102,7 +102,7 @@ def test_a_receipt_and_an_explanation_come_where_they_are_asked_for(client: Fore
     assert client.ask("get", key=key).keys() == {"id", "ok", "values", "ctx"}
 
 
-def test_a_node_introduces_itself(client: ForeignClient) -> None:
+def test_hello_describes_the_node_its_keyspaces_and_limits(client: ForeignClient) -> None:
     hello = client.ask("hello", v=1, client="interop")
     assert (hello["v"], hello["node"]) == (1, "n1")
     members = cast("list[dict[str, object]]", client.ask("topology")["nodes"])
@@ -120,13 +120,13 @@ def test_a_node_introduces_itself(client: ForeignClient) -> None:
 
 
 @pytest.mark.parametrize("order", ["admin.flush", "admin.compact"])
-def test_an_order_to_the_storage_is_answered_with_its_stats_before(client: ForeignClient, order: str) -> None:
+def test_flush_and_compact_return_engine_stats(client: ForeignClient, order: str) -> None:
     stats = cast("dict[str, int]", client.ask(order)["stats"])
     assert all(name.startswith("engine_") and isinstance(number, int) for name, number in stats.items())
     assert {"engine_frozen_memtables", "engine_flushes", "engine_compacting_all"} <= stats.keys()
 
 
-def test_many_requests_under_way_each_get_their_own_reply(client: ForeignClient, key: bytes) -> None:
+def test_pipelined_requests_each_get_their_own_reply(client: ForeignClient, key: bytes) -> None:
     keys = [key + b"%d" % number for number in range(200)]
     puts = client.ask_all([request_line("put", key=each, value=each) for each in keys])
     assert all(reply["ok"] is True for reply in puts)
@@ -157,11 +157,13 @@ def test_many_requests_under_way_each_get_their_own_reply(client: ForeignClient,
     ],
     ids=lambda each: each[:40] if isinstance(each, str) else "",
 )
-def test_a_refusal_is_definite_and_has_its_code(client: ForeignClient, line: str, error: dict[str, object]) -> None:
+def test_rejected_request_has_a_definite_error_with_the_right_code(
+    client: ForeignClient, line: str, error: dict[str, object]
+) -> None:
     assert error_of(client.ask_all([line])[0]) == {**error, "definite": True}
 
 
-def test_too_many_siblings_are_refused_until_somebody_resolves_them(client: ForeignClient, key: bytes) -> None:
+def test_writes_over_the_sibling_limit_are_rejected_until_resolved(client: ForeignClient, key: bytes) -> None:
     puts = client.ask_all([request_line("put", key=key, value=b"%d" % number, ctx=b"") for number in range(110)])
     assert sum(reply["ok"] is True for reply in puts) == 100
     refused = next(reply for reply in puts if reply["ok"] is False)

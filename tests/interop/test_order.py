@@ -1,4 +1,4 @@
-"""What the protocol page promises to clients that send frame after frame without waiting."""
+"""Ordering guarantees for pipelined requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.interop.foreign_client import ForeignClient, request_line, values_of
 ROUNDS = 20
 
 
-def test_requests_that_do_not_wait_for_answers_take_effect_in_order(client: ForeignClient, key: bytes) -> None:
+def test_pipelined_requests_take_effect_in_order(client: ForeignClient, key: bytes) -> None:
     lines = [
         request_line("put", key=key, value=b"1"),
         request_line("put", key=key, value=b"2", ttl_ms=600_000),
@@ -24,7 +24,7 @@ def test_requests_that_do_not_wait_for_answers_take_effect_in_order(client: Fore
     assert [values_of(reply) for reply in replies if "values" in reply] == [[b"2"], [], [b"3"]] * ROUNDS
 
 
-def test_a_key_may_stand_several_times_in_a_batch(client: ForeignClient, key: bytes) -> None:
+def test_key_may_appear_several_times_in_a_batch(client: ForeignClient, key: bytes) -> None:
     put = client.ask("mput", keys=[key, key + b"other", key], values=[b"1", b"2", b"3"])
     assert put["errors"] == []
     assert len(set(cast("list[bytes]", put["ctxs"]))) == 3

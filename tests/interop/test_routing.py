@@ -1,4 +1,4 @@
-"""The page's rule where a key lives, followed by the Node client with a hash function of its own."""
+"""Key placement as PROTOCOL.md specifies it, checked with the Node.js client's own hash implementation."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import pytest
 from tests.interop.conftest import OpenClient
 from tests.interop.foreign_client import request_line
 
-# The page's rows: keyspace, key in hexadecimal, h1, partition of 64.
+# Each row of test vectors has the keyspace, the key in hexadecimal, h1 and the partition (out of 64).
 _ROW = re.compile(r"^\| `(\w+)`, `([0-9a-f]+)` .*\| `([0-9a-f]{16})` \| (\d+) \|$", re.MULTILINE)
 VECTORS = _ROW.findall(files("kvbus.wire").joinpath("PROTOCOL.md").read_text(encoding="utf-8"))
 
 
-def test_the_page_has_vectors() -> None:
+def test_protocol_page_has_test_vectors() -> None:
     assert len(VECTORS) == 3
 
 
 @pytest.mark.parametrize(("ks", "key", "hash_", "partition"), VECTORS)
-def test_client_and_node_meet_the_vectors_of_the_page(
+def test_client_and_node_match_the_test_vectors(
     open_client: OpenClient, ks: str, key: str, hash_: str, partition: str
 ) -> None:
     client = open_client("node", "n1")
@@ -31,7 +31,7 @@ def test_client_and_node_meet_the_vectors_of_the_page(
     assert {name: explained[name] for name in expected} == expected
 
 
-def test_the_topology_says_which_nodes_hold_a_key(open_client: OpenClient, key: bytes) -> None:
+def test_topology_lists_the_replicas_of_a_key(open_client: OpenClient, key: bytes) -> None:
     client = open_client("node", "n2")
     topology = client.ask("topology")
     owners = cast("list[list[int]]", topology["owners"])

@@ -1,4 +1,4 @@
-"""What a machine lacks is said by name, and packages are installed once."""
+"""Toolchain setup: skip messages name the missing tools, and npm packages are installed only once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _FAKE_NODE = "#!/bin/sh\necho {version}\n"
 
 
 def _only(folder: Path, monkeypatch: pytest.MonkeyPatch, **programs: str) -> None:
-    """Make ``programs``, each a script's text, the only ones there are."""
+    """Install each of ``programs`` as a script and make them the only programs on the PATH."""
     for name, text in programs.items():
         (folder / name).write_text(text, encoding="utf-8")
         (folder / name).chmod(0o755)
@@ -29,7 +29,7 @@ def test_a_missing_program_is_named_with_its_package(tmp_path: Path, monkeypatch
         c_command(tmp_path)
 
 
-def test_an_old_node_is_told_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outdated_nodejs_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _only(tmp_path, monkeypatch, node=_FAKE_NODE.format(version="v12.22.12"))
     with pytest.raises(pytest.skip.Exception, match=r"node is v12\.22\.12: install 18 or newer"):
         node_command(tmp_path)
@@ -56,9 +56,7 @@ def test_packages_are_installed_once_and_again_when_the_lock_changes(
     assert [run.split()[0] for run in runs] == ["ci", "ci"]
 
 
-def test_packages_that_cannot_be_installed_are_a_reason_to_skip(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_package_installation_skips_the_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copyfile(NODE_FOLDER / "package-lock.json", tmp_path / "package-lock.json")
     node = _FAKE_NODE.format(version="v18.20.4")
     _only(tmp_path, monkeypatch, node=node, npm="#!/bin/sh\necho no network >&2\nexit 1\n")
@@ -67,7 +65,7 @@ def test_packages_that_cannot_be_installed_are_a_reason_to_skip(
     assert not (tmp_path / "node_modules").exists()
 
 
-def test_the_lock_holds_hashes_and_no_address() -> None:
+def test_lock_file_has_hashes_and_no_urls() -> None:
     text = (NODE_FOLDER / "package-lock.json").read_text(encoding="utf-8")
     assert "://" not in text
     packages: dict[str, dict[str, object]] = json.loads(text)["packages"]

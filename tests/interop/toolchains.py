@@ -1,4 +1,4 @@
-"""How the two clients become programs, and what a machine must have for that."""
+"""Build the Node.js and C clients, or skip the tests if a toolchain is missing."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ NODE_FOLDER = Path(__file__).parent / "node"
 _SOURCE = Path(__file__).parent / "c" / "client.c"
 _LIBRARIES = ("libzmq", "libcbor")
 _OLDEST_NODE = 18
-# Below the limit for a test, so that an installation that hangs is a reason to skip and no failure.
+# This is below the test timeout, so that a hanging installation causes a skip instead of a failure.
 _INSTALL_TIMEOUT_SECONDS = 90
 _WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Werror")
 
 
 def node_command(folder: Path = NODE_FOLDER) -> list[str]:
-    """Return the Node client's command, with its packages installed as the lock says; skip where that cannot be."""
+    """Install the Node.js client's locked packages and return its command. Skip the test if that fails."""
     _need("node", "nodejs")
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout.strip()
     found = re.match(r"v(\d+)\.", version)
@@ -37,7 +37,7 @@ def node_command(folder: Path = NODE_FOLDER) -> list[str]:
 def _install(folder: Path) -> None:
     for command in (
         ["npm", "ci", "--no-audit", "--no-fund", "--loglevel=error"],
-        # No script of a package has run, so this shows whether there is a binary for this machine.
+        # Install scripts are disabled, so this checks that a prebuilt binary exists for this machine.
         ["node", "--eval", "require('zeromq')"],
     ):
         told = _complaint(command, folder)
@@ -46,7 +46,7 @@ def _install(folder: Path) -> None:
 
 
 def _complaint(command: Sequence[str], folder: Path) -> str | None:
-    """Run a command; return what it complained of, or None if it went well."""
+    """Run a command and return its error output, or None if it succeeded."""
     try:
         done = subprocess.run(
             command, cwd=folder, capture_output=True, text=True, check=False, timeout=_INSTALL_TIMEOUT_SECONDS

@@ -1,6 +1,6 @@
-"""A process that has the command line loaded and forks for each command, so that none pays for the imports anew.
+"""A fork server for CLI commands, which imports kvbus once instead of once per command.
 
-Each command is a process of its own all the same: its arguments, environment, streams and exit code are real.
+Each command still runs in its own process, with real arguments, environment, streams and exit code.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from typing import cast
 _COMMAND_SECONDS = 90.0
 _RUN = b"!"
 _PACKAGES = ("kvbus", "kvbus_modes", "kvbus_storage")
-# What commands import only when they need it, from libraries that they need nothing else of.
+# Commands import these modules lazily, so importing the kvbus packages does not load them.
 _ALSO = ("asyncio", "rich.console", "rich.progress", "rich.table", "uvicorn")
 
 
 def environment() -> dict[str, str]:
-    """Return this process's environment, in which Python finds the code under test where this process found it."""
+    """Return the current environment with a PYTHONPATH that finds the code under test."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
 
 
 class CommandServer:
-    """The forking process, as the tests hold it; it runs one command at a time."""
+    """A handle to the fork server, which runs one command at a time."""
 
     def __init__(self) -> None:
         self._link, remote = socket.socketpair()
@@ -47,7 +47,7 @@ class CommandServer:
             )
 
     def run(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        """Run ``kvbus ARGUMENTS`` here and now, with nothing on standard input; a command that hangs is killed."""
+        """Run ``kvbus ARGUMENTS`` in the current directory with empty input. A command that hangs is killed."""
         with TemporaryFile("w+") as request, TemporaryFile("w+") as out, TemporaryFile("w+") as err:
             json.dump({"arguments": arguments, "environment": environment(), "folder": os.getcwd()}, request)
             request.seek(0)
@@ -62,7 +62,6 @@ class CommandServer:
             )
 
     def close(self) -> None:
-        """Let the process end."""
         self._link.close()
         self._process.wait()
 
@@ -96,7 +95,7 @@ def _run(request: int, out: int, err: int) -> None:
     try:
         import_module("kvbus.cli.main").main()
     finally:
-        # A forked child leaves out what every other process does at its end.
+        # A forked child does not run atexit handlers by itself.
         atexit._run_exitfuncs()
 
 
@@ -107,7 +106,7 @@ def _load() -> None:
                 import_module(module.name)
     for name in _ALSO:
         import_module(name)
-    # A collection in a child would write to, and so copy, all that it shares with this process.
+    # Garbage collection in a child would write to all pages shared with this process, and so copy them.
     gc.collect()
     gc.freeze()
 

@@ -1,7 +1,7 @@
-"""The clusters that many tests share, each with keys of its own.
+"""Fixtures for the shared clusters. Tests that share a cluster use distinct keys.
 
-One is for tests that stop, kill and hang nodes: it is repaired for the next test. The other is for tests under which no
-node may even stumble: its processes are the same from the first test to the last.
+``cluster`` is for tests that stop, kill or pause nodes, and is repaired before each test. ``unharmed_cluster`` is for
+tests in which no node may fail, and keeps the same processes for the whole session.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from tests.live.local_cluster import LocalCluster, local_cluster
 
 @pytest.fixture(scope="session")
 def standing_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Run three nodes for as long as there are tests that use them."""
+    """Run a three-node cluster for the session."""
     with local_cluster(tmp_path_factory.mktemp("standing") / "cluster") as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def unharmed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Run three nodes that nobody stops; in the end each must still be the process that was started."""
+    """Run a three-node cluster for the session, and assert at the end that no node was restarted."""
     with local_cluster(tmp_path_factory.mktemp("unharmed") / "cluster") as running:
         pids = running.pids
         yield running
@@ -31,6 +31,6 @@ def unharmed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local
 
 @pytest.fixture
 def cluster(standing_cluster: LocalCluster) -> LocalCluster:
-    """Give the shared cluster, whole: all three nodes serve and see each other."""
+    """Return the shared cluster once all three nodes are serving and connected to each other."""
     standing_cluster.restore()
     return standing_cluster

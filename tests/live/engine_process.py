@@ -1,7 +1,7 @@
-"""An engine with a worker in a process of its own that writes without end, to be ended by a test.
+"""A subprocess that writes to an engine with a worker until a test kills it.
 
-It appends a line to its output for each batch: the newest number that is durable, flushes and compactions so far. As a
-program: ``engine_process.py FOLDER``.
+After each batch it prints the latest durable sequence number and the counts of flushes and compactions. Usage:
+``engine_process.py FOLDER``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.live.command_server import environment
 from tests.live.written_keys import WrittenKeys, last_number, write
 from tests.workers import HandWorker
 
-# So small that a second sees dozens of flushes, and compactions at several levels.
+# These small sizes cause dozens of flushes per second, and compactions at several levels.
 OPTIONS = EngineOptions(
     memory_bytes=1 << 20,
     table_bytes=32 << 10,
@@ -50,7 +50,7 @@ class Line(NamedTuple):
 
 
 class EngineProcess:
-    """A writing process, as a test holds it; ``within`` are words in front of its command that end by becoming it."""
+    """A handle to the writer process. ``within`` is a command prefix that must exec the writer."""
 
     def __init__(self, folder: Path, output: Path, within: Sequence[str] = ()) -> None:
         self._output = output
@@ -67,23 +67,22 @@ class EngineProcess:
 
     @property
     def pid(self) -> int:
-        """The process's id."""
         return self._process.pid
 
     @property
     def errors(self) -> str:
-        """What it has said on standard error."""
+        """The process's standard error so far."""
         return self._errors.read_text(encoding="utf-8", errors="replace")
 
     def line(self) -> Line:
-        """Return the newest line of the output; one that its end cut short does not count."""
+        """Return the last complete line of the output."""
         with self._output.open("rb") as file:
             file.seek(max(file.seek(0, os.SEEK_END) - 200, 0))
             lines = file.read().split(b"\n")[:-1]
         return Line(*map(int, lines[-1].split())) if lines else Line()
 
     def wait_until_written(self, flushes: int = 0) -> None:
-        """Wait until it has recovered, and has written a batch after so many flushes."""
+        """Wait until the writer has recovered and has written a batch after at least ``flushes`` flushes."""
         give_up = monotonic() + _START_SECONDS
         while not (line := self.line()).number or line.flushes < flushes:
             assert self._process.poll() is None, self.errors
@@ -91,25 +90,25 @@ class EngineProcess:
             sleep(_POLL_SECONDS)
 
     def workers(self) -> list[int]:
-        """Return the process ids of its worker, if it has one."""
+        """Return the process ids of the writer's workers."""
         children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text(encoding="ascii").split()
         return [int(child) for child in children if _is_worker(int(child))]
 
     def kill(self) -> Line:
-        """End the process by SIGKILL, and no other one; return its last line."""
+        """Send SIGKILL to the writer, but not to its worker, and return the writer's last line."""
         assert self._process.poll() is None, self.errors
         self._process.send_signal(signal.SIGKILL)
         self._process.wait()
         return self.line()
 
     def wait(self, timeout_seconds: float) -> int:
-        """Wait until it ends by itself; return its exit code."""
+        """Wait for the process to exit and return its exit code."""
         return self._process.wait(timeout_seconds)
 
     def clear(self) -> None:
-        """End whatever is left of the process and of its worker, and wait for that.
+        """Kill the process group and wait until all its processes have exited.
 
-        A worker that has been forked and has not become its program yet holds the folder's lock, as its parent did.
+        A worker that has forked but not yet called exec still holds the directory lock that it inherited.
         """
         with suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
@@ -121,9 +120,9 @@ class EngineProcess:
 
 
 def check_folder(folder: Path, keys: WrittenKeys, acknowledged: int) -> int:
-    """Recover the engine in ``folder`` here, see that it holds what it must and that no leftover is there.
+    """Recover the engine in ``folder`` in this process, check its contents and check for orphaned files.
 
-    Return the newest number that it holds.
+    Return the latest stored sequence number.
     """
     disk = OsDisk(folder)
     try:
@@ -173,7 +172,8 @@ async def _write_without_end(folder: str) -> None:
 
 async def _let_the_worker_catch_up(engine: LsmEngine) -> None:
     stats = engine.stats()
-    # Only where no memtable waits does the engine compact; only where some do are several lost with the process.
+    # Alternate between two states. The engine compacts only while no memtable awaits a flush, and a kill loses several
+    # memtables only while some do.
     most = _MOST_FROZEN if stats["flushes"] % 2 else 0
     while engine.stats()["frozen_memtables"] > most:
         engine.flush_due()

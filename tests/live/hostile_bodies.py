@@ -1,4 +1,4 @@
-"""Request bodies that break a rule, by the rule they break. The same seed gives the same bodies."""
+"""Generators of invalid request bodies, grouped by the rule that they break. A seed determines the output."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ FIELDS: dict[str, dict[str, object]] = {
     "delete": {"key": b"fuzz", "ctx": b"", **{k: v for k, v in WRITES.items() if k != "ttl_ms"}},
     "scan": {"prefix": b"fuzz", "limit": 5, "cursor": b"\x00\x00", "with_values": True, **READS},
 }
-"""Every operation with every field that it has."""
+"""Every operation with all its fields."""
 
 WRONG: tuple[object, ...] = (
     *(-1, -(1 << 63), (1 << 64) - 1, 1.5, nan, inf, -0.0),
     *("text", "", b"\xff" * 2000, b"", [], [[]], {}, {"a": 1}, True, False),
 )
-"""At most one of these has the type and the range that a field wants."""
+"""At most one of these values has the right type and range for any given field."""
 
 _NEEDED = ("v", "key", "keys", "value", "values", "prefix")
 _WELL_FILLED: dict[int, object] = {
@@ -39,11 +39,11 @@ _WELL_FILLED: dict[int, object] = {
     **{54: b"\x00" * 16, 100: 0, 256: ["a"], 258: [1, 2], 260: b"\x7f\x00\x00\x01", 261: {b"\x7f\x00\x00\x00": 8}},
     **{1004: "2013-10-09", 43_000: [1.0, 2.0], 55_799: b"bytes", 1 << 32: b"", (1 << 64) - 1: b""},
 }
-"""The tags that a decoder may know by itself, each around what belongs into it."""
+"""The tags that a CBOR decoder may support natively, each with valid content."""
 
 
 def body(kind: str, **changed: object) -> bytes:
-    """Return a request with the fewest options; ``changed`` adds or replaces fields."""
+    """Return a minimal request. ``changed`` adds or replaces fields."""
     plain = {name: value for name, value in FIELDS[kind].items() if name in _NEEDED}
     return dumps({"id": REQUEST_ID, "op": kind, **plain, **changed})
 
@@ -54,7 +54,7 @@ def valid_bodies() -> list[bytes]:
 
 
 def cut_short() -> Iterator[bytes]:
-    """Yield every proper beginning of the valid bodies, also with one byte too many behind the whole."""
+    """Yield every truncation of each valid body, and each valid body with trailing bytes."""
     for whole in valid_bodies():
         for size in range(len(whole)):
             yield whole[:size]
@@ -73,7 +73,7 @@ def flipped(random: Random, count: int) -> Iterator[bytes]:
 
 
 def noise(random: Random, count: int) -> Iterator[bytes]:
-    """Yield random bytes, short and long, half of them behind the head of a map."""
+    """Yield short and long random byte strings, half of which start with a CBOR map header."""
     for number in range(count):
         size = random.randrange(64) if number % 50 else random.randrange(1 << 14)
         yield (bytes([0xA0 | random.randrange(16)]) if number % 2 else b"") + random.randbytes(size)
@@ -88,7 +88,7 @@ def wrong_types() -> Iterator[tuple[str, str, object, bytes]]:
 
 
 def tagged() -> Iterator[bytes]:
-    """Yield every tag 0 … 300 and the built-in ones above, but 64, in every position of a request."""
+    """Yield requests with a tag in every position: tags 0 to 300 except 64, and the higher built-in tags."""
     for tag, content in _WELL_FILLED.items():
         yield body("get", key=CBORTag(tag, content))
         yield body("mget", keys=[CBORTag(tag, content)])
@@ -105,7 +105,7 @@ def tagged() -> Iterator[bytes]:
 
 
 def unstructured() -> Iterator[bytes]:
-    """Yield indefinite lengths, duplicate names, deep nesting, lengths that lie, odd names, text that is none."""
+    """Yield bodies with indefinite or false lengths, duplicate or non-text names, deep nesting or invalid UTF-8."""
     head = b"\xa3" + dumps("id") + dumps(REQUEST_ID) + dumps("op") + dumps("get") + dumps("key")
     yield head + b"\x5f\x42ab\x42cd\xff"
     yield head + b"\x7f\x62ab\xff"

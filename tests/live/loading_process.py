@@ -1,7 +1,7 @@
-"""An engine with a worker in a process of its own that is loaded, then read, and says what it is at.
+"""A subprocess that loads an engine with a worker, reads from it and reports its progress.
 
-As a program: ``loading_process.py FOLDER MEMORY_BYTES KEYS``. Each line of its output is a phase and the engine's own
-figure of its memory; the last one is ``done``.
+Usage: ``loading_process.py FOLDER MEMORY_BYTES KEYS``. Each output line has the phase and the engine's own estimate of
+its memory use. The last phase is ``done``.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ _SCANNED = 64
 
 
 def key_of(number: int) -> bytes:
-    """Return the key with this number: 16 bytes, those of successive numbers far apart."""
+    """Return a 16-byte key. Consecutive numbers map to keys that are far apart."""
     return b"%016x" % (number * 0x9E3779B97F4A7C15 % 2**64)
 
 
 def tell(phase: str, engine: LsmEngine) -> None:
-    """Write a line."""
+    """Print the phase and the engine's memory use."""
     os.write(1, f"{phase} {engine.stats()['memory_bytes']}\n".encode())
 
 
 async def load(engine: LsmEngine, keys: int) -> None:
-    """Write every key once, as fast as the engine wants it, which is how fast a node writes."""
+    """Write every key once, at the rate that the engine's throttling allows, as a node does."""
     noise = Random(1).randbytes(1 << 20)
     for begin in range(0, keys, _BATCH):
         numbers = range(begin, min(begin + _BATCH, keys))
@@ -45,7 +45,7 @@ async def load(engine: LsmEngine, keys: int) -> None:
 
 
 async def read(engine: LsmEngine, keys: int) -> None:
-    """Read keys at random until all memory that blocks may take is taken, and ranges between them."""
+    """Read random keys and ranges until the block cache is full."""
     random = Random(2)
     for begin in range(0, _READS, _BATCH):
         assert None not in engine.multi_get([key_of(random.randrange(keys)) for _ in range(_BATCH)])
@@ -59,14 +59,13 @@ async def read(engine: LsmEngine, keys: int) -> None:
 
 
 async def run(folder: str, memory_bytes: int, keys: int) -> None:
-    """Load and read."""
     engine = open_lsm(OsDisk(folder), EngineOptions(memory_bytes=memory_bytes), ProcessWorker())
     tell("open", engine)
     await load(engine, keys)
     engine.flush()
     await read(engine, keys)
     tell("done", engine)
-    # The test ends the process.
+    # The test kills the process.
     await asyncio.sleep(3600)
 
 

@@ -23,10 +23,10 @@ from tests.live.ports import free_base_port
 from tests.live.wire_socket import WireSocket, code_of
 
 KEYS_VARIABLE = "KVBUS_TEST_KEYS"
-"""Names a folder of keys that the clusters under test get (``make locked``)."""
+"""The variable that names a credentials directory for the clusters under test (``make locked``)."""
 _PATIENCE_SECONDS = 30.0
 _SAYING_SECONDS = 5.0
-# No proxy reaches this machine's loopback.
+# Bypass proxies, which cannot reach this machine's loopback interface.
 open_here = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
@@ -38,12 +38,12 @@ def _command_server() -> CommandServer:
 
 
 def run_kvbus(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command line of the code under test, be it a checkout's or an installed wheel's."""
+    """Run the CLI of the code under test, which is either a checkout or an installed wheel."""
     return _command_server().run(arguments)
 
 
 class LocalCluster:
-    """The nodes of one folder. Names are ``n1``, ``n2``, …; each command waits until it is done."""
+    """A local cluster in one directory, with nodes ``n1``, ``n2``, … Each command blocks until it is done."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -64,17 +64,17 @@ class LocalCluster:
         return [node.client for node in self._place.nodes()]
 
     def command(self, *arguments: str) -> str:
-        """Run ``kvbus cluster ARGUMENTS --dir …``; return what it printed."""
+        """Run ``kvbus cluster ARGUMENTS --dir …`` and return its output."""
         done = run_kvbus("cluster", *arguments, "--dir", str(self.folder))
         assert done.returncode == 0, f"kvbus cluster {' '.join(arguments)}: {done.stdout}{done.stderr}"
         return done.stdout
 
     def start(self, name: str) -> None:
-        """Start the node and wait until it serves and all see each other."""
+        """Start the node and wait until it is serving and all nodes are connected."""
         self.command("start", name)
 
     def restore(self) -> None:
-        """Start every node that has ended, and wait until all serve and see each other."""
+        """Restart every stopped node and wait until all nodes are serving and connected."""
         for name in self.names:
             if not self.node(name).is_running():
                 self.start(name)
@@ -82,10 +82,10 @@ class LocalCluster:
             self.wait_until_whole()
 
     def wait_until_whole(self) -> None:
-        """Write on all replicas through each node until it succeeds there and the node sees all others.
+        """Wait until each node can write to all replicas and reports all members as up.
 
-        Seeing is not enough to wait for: a node that hung is silent to those that await an answer which is lost, until
-        it says something, and so until it is asked something.
+        Member status alone is not enough. After a node has hung, peers that wait for a lost reply consider it
+        unresponsive until it sends something, and only a new request makes it do so.
         """
         give_up = monotonic() + _PATIENCE_SECONDS
         for name in self.names:
@@ -102,7 +102,7 @@ class LocalCluster:
         return readiness(self.node(name).http) == {"ready": True, "members": dict.fromkeys(self.names, "up")}
 
     def kill(self, name: str) -> None:
-        """End the node by SIGKILL, at once: without the command line's start-up."""
+        """Send SIGKILL to the node directly, without the CLI's start-up delay."""
         os.kill(self.pid(name), signal.SIGKILL)
         self.wait_for_end(name)
         self._place.note_stopped(name)
@@ -112,26 +112,24 @@ class LocalCluster:
         self.command("stop", name)
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Send a signal to the node."""
         os.kill(self.pid(name), number)
 
     def wait_for_end(self, name: str) -> None:
-        """Wait until the node's process has ended."""
+        """Wait until the node's process has exited."""
         assert self.node(name).wait_for_end(), f"{name} still runs"
 
     def pid(self, name: str) -> int:
-        """Return the node's process id, which must be alive."""
+        """Return the node's process id, after asserting that the node is running."""
         node = self.node(name)
         assert node.pid is not None
         assert node.is_running(), f"{name} has ended:\n{self.log(name)[-4000:]}"
         return node.pid
 
     def log(self, name: str) -> str:
-        """Return all that the node has said so far."""
         return self.node(name).log.read_text(encoding="utf-8", errors="replace")
 
     def says(self, name: str, words: str) -> bool:
-        """Say whether the node's log has ``words``, or soon will: a thread writes it."""
+        """Return whether ``words`` appear in the node's log. Wait briefly, because a background thread writes it."""
         give_up = monotonic() + _SAYING_SECONDS
         while words not in self.log(name):
             if monotonic() > give_up:
@@ -140,26 +138,26 @@ class LocalCluster:
         return True
 
     def memory_kib(self, name: str) -> int:
-        """Return the node's resident memory that is its own (RssAnon)."""
+        """Return the node's anonymous resident memory (RssAnon)."""
         status = Path(f"/proc/{self.pid(name)}/status").read_text(encoding="ascii")
         found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
         assert found is not None
         return int(found[1])
 
     def processor_seconds(self, name: str) -> float:
-        """Return the processor time that the node has used."""
+        """Return the CPU time that the node has used."""
         fields = Path(f"/proc/{self.pid(name)}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def largest_mappings(self, name: str) -> str:
-        """Return where the node's own memory lies: the five largest mappings, KiB and name."""
+        """Return the size in KiB and the name of the node's five largest mappings, by anonymous memory."""
         smaps = Path(f"/proc/{self.pid(name)}/smaps").read_text(encoding="utf-8")
         found = re.findall(r"^[0-9a-f]+-[0-9a-f]+ (.*)$(?s:.*?)^Anonymous: +(\d+) kB$", smaps, re.MULTILINE)
         largest = sorted(((int(kib), place.split()[-1]) for place, kib in found), reverse=True)[:5]
         return ", ".join(f"{kib} in {place}" for kib, place in largest)
 
     def http(self, name: str, path: str, *, method: str = "GET") -> tuple[int, str, str]:
-        """Ask the node's HTTP port; return status, content type and body."""
+        """Send an HTTP request to the node and return the status, content type and body."""
         request = urllib.request.Request(f"http://{self.node(name).http}{path}", method=method)
         try:
             with open_here(request, timeout=10) as answer:
@@ -169,7 +167,7 @@ class LocalCluster:
                 return error.code, error.headers.get("Content-Type", ""), error.read().decode()
 
     def metric(self, name: str, sample: str) -> float:
-        """Return one sample of the node's metrics, written as in the exposition; 0 where there is none."""
+        """Return the value of ``sample``, named as in the exposition format, or 0 if it is absent."""
         _, _, body = self.http(name, "/metrics")
         for line in body.splitlines():
             if line.startswith(f"{sample} "):
@@ -181,7 +179,7 @@ class LocalCluster:
         return WireSocket(self.node(name).client)
 
     def assert_unharmed(self, pids: Sequence[int]) -> None:
-        """See that the same processes run as before and none has said that it met a fatal error."""
+        """Assert that no node has restarted or logged a fatal error."""
         assert [self.pid(name) for name in self.names] == list(pids)
         for name in self.names:
             assert '"event": "fatal"' not in self.log(name), self.log(name)[-4000:]
@@ -196,9 +194,9 @@ class LocalCluster:
 def local_cluster(
     folder: Path, *, nodes: int = 3, settings: str = "", mode: str = "ap", room: int = 0
 ) -> Iterator[LocalCluster]:
-    """Run a cluster in ``folder``; ``settings`` is TOML for all nodes. Its processes never outlive the test.
+    """Run a cluster in ``folder`` and kill its processes afterwards.
 
-    There are ports for as many more nodes as ``room`` says.
+    ``settings`` is TOML for all nodes. ``room`` is the number of additional nodes for which ports are reserved.
     """
     extra: list[str] = []
     folder.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Node processes that run in a place of the test's choice: on a file system of its own, or under a tracer."""
+"""Node processes with a command prefix, for example to run them in a mount namespace or under strace."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from kvbus.local.folder import LocalNode, planned_node
 from kvbus.local.launch import start, wait_until_ready
 from tests.live.ports import free_base_port
 
-# Words in front of a command: no node of a test that was killed stays behind.
+# This command prefix kills the node if the test process dies.
 DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 _END_SECONDS = 15.0
 _CHANGE_SECONDS = 15.0
 
 
 class PlacedNodes:
-    """The nodes ``n1``, ``n2`` …, made but not started. They end with this process where ``within`` sees to it."""
+    """Configured but unstarted nodes ``n1``, ``n2``, … They exit with this process only if ``within`` ensures it."""
 
     def __init__(self, folder: Path, count: int, settings: str) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -38,14 +38,14 @@ class PlacedNodes:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, within: Mapping[str, Sequence[str]]) -> None:
-        """Start the nodes that ``within`` names, each behind its words; wait until they and the others are whole."""
+        """Start each node in ``within`` with its command prefix, and wait until all started nodes are ready."""
         for name in within:
             self.launch(name, within[name])
         running = [node for name, node in self.nodes.items() if name in self._processes]
         wait_until_ready([], running, lambda done, total: None)
 
     def launch(self, name: str, within: Sequence[str] = ()) -> None:
-        """Start a node's process behind the words ``within``, and wait for nothing."""
+        """Start a node with the command prefix ``within``, without waiting for it."""
         if name in self._processes:
             _clear(self._processes[name])
         started = start(self.nodes[name], within)
@@ -53,7 +53,7 @@ class PlacedNodes:
         self.nodes[name] = replace(started.node, pid=started.process.pid)
 
     def client(self, name: str, deadline_ms: int = 3000) -> Client:
-        """Open a client that talks to one node only, so that it coordinates."""
+        """Open a client that connects only to this node, which therefore coordinates its requests."""
         return Client(self.nodes[name].client, routing="direct", deadline_ms=deadline_ms)
 
     def data(self, name: str) -> Path:
@@ -61,25 +61,22 @@ class PlacedNodes:
         return Path(self.nodes[name].data_dir)
 
     def log(self, name: str) -> str:
-        """Return all that a node has said."""
         return self.nodes[name].log.read_text(encoding="utf-8", errors="replace")
 
     def wait_for_exit(self, name: str) -> int:
-        """Wait until a node's process ends; return its exit code."""
+        """Wait for the node to exit and return its exit code."""
         return self._processes[name].wait(_END_SECONDS)
 
     def stop(self, name: str) -> int:
-        """Ask a node to stop; return its exit code."""
+        """Send SIGTERM to the node and return its exit code."""
         self._processes[name].terminate()
         return self.wait_for_exit(name)
 
     def kill(self, name: str) -> None:
-        """End a node's process by SIGKILL."""
         self._processes[name].kill()
         self._processes[name].wait()
 
     def has_ended(self, name: str) -> bool:
-        """Say whether a node's process has ended."""
         return self._processes[name].poll() is not None
 
     def stat(self, name: str, counter: str) -> int:
@@ -95,14 +92,14 @@ class PlacedNodes:
             sleep(0.05)
 
     def close(self) -> None:
-        """End all that still run, with what they started."""
+        """Kill all remaining nodes and their child processes."""
         for process in self._processes.values():
             _clear(process)
 
 
 @contextmanager
 def placed_nodes(folder: Path, count: int, settings: str) -> Iterator[PlacedNodes]:
-    """Make nodes, whose processes do not outlive the test."""
+    """Configure nodes, and kill their processes afterwards."""
     nodes = PlacedNodes(folder, count, settings)
     try:
         yield nodes
@@ -111,7 +108,7 @@ def placed_nodes(folder: Path, count: int, settings: str) -> Iterator[PlacedNode
 
 
 def _clear(process: subprocess.Popen[bytes]) -> None:
-    """End whatever is left of a process and of those that it started."""
+    """Kill the process group and reap the process."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()

@@ -1,4 +1,4 @@
-"""Ports of this machine that the tests may use, and ports that somebody else holds."""
+"""Helpers that allocate free local ports and simulate ports that are in use."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from kvbus.local.folder import HOST, PORTS_A_NODE, planned_node
 from kvbus.local.ports import check_ports
 
 _TRIES = 50
-# Below the range from which the system gives ports to outgoing connections.
+# This range lies below the kernel's ephemeral ports.
 _FIRST, _LAST = 12_000, 32_000
 
-# A node leaves the last of its ten ports free. Whoever chose the ten holds that one to its end, so that nobody who
-# runs tests at the same time chooses them as well.
+# A node does not use the last of its ten ports. This process binds that port until it exits, so that concurrent test
+# runs do not choose the same block.
 _marks = ExitStack()
 atexit.register(_marks.close)
 
 
 def free_base_port(nodes: int) -> int:
-    """Return a first port for ``nodes`` nodes of which none is taken now, nor given to anybody else."""
+    """Reserve a block of free ports for ``nodes`` nodes and return its first port."""
     for _ in range(_TRIES):
         base = SystemRandom().randrange(_FIRST, _LAST - nodes * PORTS_A_NODE, PORTS_A_NODE)
         with ExitStack() as marks:
@@ -42,9 +42,9 @@ def free_base_port(nodes: int) -> int:
 
 @contextmanager
 def taken(port: int) -> Iterator[None]:
-    """Listen at ``port``, as another program does."""
+    """Listen on ``port``, as another program would."""
     with socket.socket() as other:
-        # Connections that have ended may linger there.
+        # Closed connections may still be in TIME_WAIT on this port.
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         other.bind((HOST, port))
         other.listen()

@@ -1,7 +1,7 @@
-"""File systems that a test makes for itself: seen nowhere else, and gone however the test ends.
+"""Private file systems for tests, which other processes cannot see and which are always cleaned up.
 
-A process holds a mount namespace of its own and dies with the test; whatever the test runs in the namespace dies with
-it, too. With the last of them the kernel takes the mounts down, and with a mount its loop device.
+A helper process holds a mount namespace and dies with the test, as does every command that the test runs in the
+namespace. When the last of these processes exits, the kernel removes the mounts and their loop devices.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _BUSY_SECONDS = 5.0
 
 
 class PrivateMounts:
-    """A mount namespace. ``within`` are words that run what follows them in it, as the same process."""
+    """A mount namespace. ``within`` is a command prefix that execs a command inside it."""
 
     def __init__(self) -> None:
         held = "echo; exec cat"
@@ -56,26 +56,26 @@ class PrivateMounts:
         assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
 
     def mount_memory(self, folder: Path, size_bytes: int) -> None:
-        """Put an empty file system in memory at ``folder``."""
+        """Mount an empty tmpfs at ``folder``."""
         self.run("mount", "--types", "tmpfs", "--options", f"size={size_bytes}", "kvbus-test", str(folder))
 
     def mount_image(self, image: Path, folder: Path) -> None:
-        """Put the file system in ``image`` at ``folder``, through a loop device that goes with the mount."""
+        """Mount ``image`` at ``folder`` through a loop device that is released on unmount."""
         self.run("mount", "--options", "loop", str(image), str(folder))
 
     def unmount(self, folder: Path) -> None:
-        """Take the file system at ``folder`` away, as soon as those who used it have let it go."""
+        """Unmount ``folder``, retrying while it is busy."""
         give_up = monotonic() + _BUSY_SECONDS
         while subprocess.run((*self.within, "umount", str(folder)), capture_output=True, check=False).returncode:
             assert monotonic() < give_up, f"{folder} is still in use"
             sleep(0.02)
 
     def view(self, path: Path) -> Path:
-        """Return where this process finds what is at ``path`` in the namespace."""
+        """Return the path through which this process can access ``path`` inside the namespace."""
         return Path(f"/proc/{self._holder.pid}/root{path}")
 
     def close(self) -> None:
-        """Let the namespace go."""
+        """Release the namespace."""
         self._holder.communicate()
 
     def __enter__(self) -> Self:
@@ -95,7 +95,7 @@ def make_image(image: Path, size_bytes: int) -> None:
 
 
 def need_tools(*tools: str) -> None:
-    """Skip where this is not root's Linux or a program is missing; the reason names its package."""
+    """Skip the test unless it runs as root on Linux with all ``tools``. The message names missing packages."""
     if sys.platform != "linux" or os.geteuid() != 0:
         pytest.skip("needs root on Linux")
     missing = [tool for tool in tools if shutil.which(tool) is None]
@@ -105,13 +105,13 @@ def need_tools(*tools: str) -> None:
 
 
 def need_mounts() -> None:
-    """Skip where no file system can be mounted in a namespace."""
+    """Skip the test if no file system can be mounted in a namespace."""
     need_tools(*_MOUNT_TOOLS)
     _skip_for(_why_no_memory_mount())
 
 
 def need_images() -> None:
-    """Skip where no ext4 image can be mounted in a namespace."""
+    """Skip the test if no ext4 image can be mounted in a namespace."""
     need_mounts()
     need_tools(*_IMAGE_TOOLS)
     _skip_for(_why_no_image_mount())

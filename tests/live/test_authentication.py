@@ -1,4 +1,4 @@
-"""A cluster with keys lets in whom it knows, tells all others why not, and replaces keys while it serves."""
+"""Secured clusters: authentication, authorization, error messages and key rotation under load."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATIENCE_SECONDS = 15.0
 
 @pytest.fixture(scope="module")
 def locked() -> Iterator[TemporaryCluster]:
-    """Run three nodes with keys, and clients of each role."""
+    """Run a secured three-node cluster with a client for each role."""
     with TemporaryCluster(3, secure=True) as running:
         keys = running.folder / "keys"
         new_keys.add_client(keys, "reader", "read", [])
@@ -34,7 +34,7 @@ def locked() -> Iterator[TemporaryCluster]:
 
 
 def logged(cluster: TemporaryCluster, words: str) -> list[str]:
-    """Return the nodes whose log has ``words``."""
+    """Return the nodes whose log contains ``words``."""
     return [name for name, node in cluster.nodes.items() if words in node.log.read_text(encoding="utf-8")]
 
 
@@ -50,7 +50,7 @@ def wait_until(is_so: Callable[[], object]) -> None:
 
 
 def refused(cluster: TemporaryCluster, port: str, reason: str) -> float:
-    """Return how many connections all nodes have refused for a reason."""
+    """Return the number of connections that all nodes have refused for ``reason``."""
     sample = f'kvbus_refused_connections_total{{port="{port}",reason="{reason}"}} '
     count = 0.0
     for node in cluster.nodes.values():
@@ -61,7 +61,7 @@ def refused(cluster: TemporaryCluster, port: str, reason: str) -> float:
 
 
 def told_and_counted(cluster: TemporaryCluster, cause: tuple[str, str], where: list[str], key: str, told: str) -> bool:
-    """Have somebody without a right key write."""
+    """Attempt a write without valid credentials. Return whether the failure was definite and was counted."""
     with Client(where, key=key, deadline_ms=20_000) as client, pytest.raises(Unauthorized, match=told) as caught:
         client.put(b"auth/x", b"1")
     return caught.value.definite and refused(cluster, *cause) > 0
@@ -76,9 +76,7 @@ def another_clusters_key(cluster: TemporaryCluster, tmp_path: Path, *, names_thi
     return str(path)
 
 
-def test_who_has_no_right_key_is_told_so_within_a_second_counted_and_logged(
-    locked: TemporaryCluster, tmp_path: Path
-) -> None:
+def test_invalid_credentials_are_rejected_counted_and_logged(locked: TemporaryCluster, tmp_path: Path) -> None:
     addresses = [node.client for node in locked.nodes.values()]
     peers = [node.peer for node in locked.nodes.values()]
     unknown = another_clusters_key(locked, tmp_path / "a", names_this_one=True)
@@ -89,20 +87,20 @@ def test_who_has_no_right_key_is_told_so_within_a_second_counted_and_logged(
         (foreign, addresses, "client", "wrong server key", "that cluster has another key"),
         (locked.key, peers, "peer", "unknown key", "this client's key is not known there"),
     ):
-        # A connection that its client ends first may not be noticed.
+        # The node may not notice a connection that the client closes first.
         wait_until(partial(told_and_counted, locked, (port, reason), where, key, told))
         wait_until(partial(logged, locked, f'"port": "{port}", "reason": "{reason}"'))
     with locked.cluster_client() as client:
         assert client.get(b"auth/x").values == []
 
 
-def test_a_key_for_a_cluster_without_keys_is_told_so(locked: TemporaryCluster) -> None:
+def test_client_with_credentials_reports_an_unsecured_cluster(locked: TemporaryCluster) -> None:
     told = pytest.raises(Unauthorized, match="plain text is spoken there")
     with TemporaryCluster(1) as plain, Client(plain.nodes["n1"].client, key=locked.key) as client, told:
         client.get(b"k")
 
 
-def test_a_role_and_its_keyspaces_bound_what_a_client_may_do(locked: TemporaryCluster) -> None:
+def test_role_and_keyspaces_restrict_a_client(locked: TemporaryCluster) -> None:
     address, keys = locked.nodes["n1"].client, locked.folder / "keys"
     with Client(address, key=keys / "reader.key") as reader:
         assert reader.get(b"auth/role").values == []
@@ -117,7 +115,7 @@ def test_a_role_and_its_keyspaces_bound_what_a_client_may_do(locked: TemporaryCl
     wait_until(lambda: '"client": "admin", "op": "admin.flush"' in locked.nodes["n1"].log.read_text())
 
 
-def test_a_withdrawn_key_is_of_no_use_a_moment_later(locked: TemporaryCluster) -> None:
+def test_revoked_key_is_rejected_promptly(locked: TemporaryCluster) -> None:
     keys = locked.folder / "keys"
     path = new_keys.add_client(keys, "guest", "write", [])
     before = (keys / "clients.toml").read_text()
@@ -134,7 +132,7 @@ def test_a_withdrawn_key_is_of_no_use_a_moment_later(locked: TemporaryCluster) -
         wait_until(lambda: not guest.get(b"auth/guest"))
 
 
-def test_a_broken_list_of_clients_changes_nothing(locked: TemporaryCluster) -> None:
+def test_invalid_clients_file_is_ignored(locked: TemporaryCluster) -> None:
     clients = locked.folder / "keys" / "clients.toml"
     before = clients.read_text()
     try:
@@ -147,7 +145,7 @@ def test_a_broken_list_of_clients_changes_nothing(locked: TemporaryCluster) -> N
 
 
 class Load:
-    """Writes and reads over one client while it is in the ``with`` block; each error is kept."""
+    """A background workload that writes and reads through one client and records every error."""
 
     def __init__(self, addresses: list[str], key: str) -> None:
         self.count, self.errors = 0, list[str]()
@@ -175,10 +173,10 @@ class Load:
 
 
 @pytest.mark.long
-def test_keys_are_replaced_under_load_and_no_operation_fails(tmp_path: Path) -> None:
+def test_key_rotation_under_load_fails_no_operation(tmp_path: Path) -> None:
     with TemporaryCluster(3, secure=True) as cluster:
         keys, own = cluster.folder / "keys", tmp_path / "admin.key"
-        # The program keeps its key elsewhere, and gets a new file where it had the old one.
+        # The application has its own copy of the credentials file, which is overwritten during the rotation.
         copyfile(keys / "admin.key", own)
         own.chmod(0o600)
         with Load([node.client for node in cluster.nodes.values()], str(own)) as load:
@@ -200,7 +198,7 @@ def test_keys_are_replaced_under_load_and_no_operation_fails(tmp_path: Path) -> 
         assert load.count > 100
 
 
-def test_a_node_joins_a_locked_cluster(locked: TemporaryCluster) -> None:
+def test_node_joins_a_secured_cluster(locked: TemporaryCluster) -> None:
     name = locked.add()
     with locked.client(name) as client:
         client.put(b"auth/joined", b"1")

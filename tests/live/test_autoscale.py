@@ -1,4 +1,4 @@
-"""A controller that is killed after each thing that it does, over real nodes: the next one goes on."""
+"""Autoscaling of real nodes, with a controller that is killed after every action and then replaced."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ PATIENCE_SECONDS = 120.0
 
 
 class Killed(BaseException):
-    """The controller's process ends here."""
+    """Simulates the death of the controller's process."""
 
 
 def told_until(cluster: LocalCluster, target: float, last: str) -> list[str]:
-    """Have controllers follow each other until one has said something that begins with ``last``."""
+    """Run one controller after another until one reports ``last``. Return all reports."""
     rules = Rules(min=3, max=4, target=target, out_after=0.5, in_after=0.5, pause=0.5)
     said: list[str] = []
 
@@ -50,11 +50,11 @@ def told_until(cluster: LocalCluster, target: float, last: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nodes_join_and_leave_whoever_is_killed_meanwhile(tmp_path: Path) -> None:
+def test_nodes_join_and_leave_despite_controller_crashes(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "cluster") as cluster:
         with Client(cluster.addresses) as client:
             client.put_many({b"%d" % number: b"value" for number in range(500)}, raise_on_error=True)
-        # An idle node is busier than that.
+        # Even an idle node exceeds this load target.
         assert "n4 was started" in told_until(cluster, 0.0001, "n4 was started")
         assert told_until(cluster, 0.9, "n4 has left and was removed")[-2:] == [
             "n4 is leaving",

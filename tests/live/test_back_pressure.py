@@ -1,4 +1,4 @@
-"""A client that sends without end is slowed down, and loses nothing by it."""
+"""Back-pressure slows down a client that floods a node, without losing its requests."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ _MOST_MIB = 600
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
-def test_a_paused_client_gets_replies_and_what_it_sends_arrives_later(
-    host: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.back_pressure.PAUSE_SECONDS", 1.0)
     pressure, context = BackPressure(), open_context()
     router, dealer = (open_socket(context, kind, SocketSettings()) for kind in (zmq.ROUTER, zmq.DEALER))
@@ -68,7 +66,7 @@ def _ask_and_never_read(address: str) -> None:
 
 
 @pytest.mark.slow
-def test_clients_that_ask_without_end_and_never_read_do_not_fill_the_memory(cluster: LocalCluster) -> None:
+def test_flooding_clients_that_never_read_do_not_exhaust_memory(cluster: LocalCluster) -> None:
     name, address = cluster.names[0], cluster.addresses[0]
     with cluster.connect(name) as client:
         assert client.ask(op="mput", keys=_KEYS, values=[_BODY] * len(_KEYS))["ok"]

@@ -1,6 +1,6 @@
-"""A node under hostile clients: every message gets one coded reply or a counted drop, and nobody else notices.
+"""Invalid client input: each message gets one reply with a code or is dropped and counted.
 
-The last test says what all of it cost.
+Other clients must be unaffected. The last test checks the memory growth over the whole module.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ CODES = {
 
 
 class Siege:
-    """The cluster, what it was like before, and how much was thrown at it."""
+    """The cluster under test, its initial state and the number of invalid messages sent."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -53,7 +53,7 @@ class Siege:
         self.echoed: object = None
 
     def throw(self, wire: WireSocket, request: bytes) -> str:
-        """Send one body; check its one reply; return the code, and leave the id that came back in ``echoed``."""
+        """Send one body, check the reply and return its code. Store the reply's id in ``echoed``."""
         self.cases += 1
         wire.send_frames([request])
         reply = wire.receive()
@@ -77,7 +77,7 @@ def _readable_id(request: bytes) -> object:
 
 
 def _most_memory_for_deaf_client(cluster: LocalCluster, wire: WireSocket, requests: int) -> int:
-    """Ask for 4 MB with each request and read nothing; return the most KiB that the node had meanwhile."""
+    """Request 4 MB replies without reading them, and return the node's peak memory in KiB."""
     most, address = 0, cluster.node(NODE).client
     with WireSocket(address) as deaf:
         deaf.socket.disconnect(address)
@@ -96,9 +96,9 @@ def _most_memory_for_deaf_client(cluster: LocalCluster, wire: WireSocket, reques
 
 
 def _settled_memory_kib(cluster: LocalCluster) -> int:
-    """Return what the node holds when it is idle, once that has not fallen for longer than any client is kept.
+    """Return the idle node's memory, once it has not decreased for longer than the node keeps client state.
 
-    After that time the node still has to look for what it can give back, in vain at first if it does so too early.
+    The node then still needs time to release memory, and its first attempt may come too early to free any.
     """
     least, fell_at, worked = cluster.memory_kib(NODE), monotonic(), cluster.processor_seconds(NODE)
     while monotonic() - fell_at < 5.0:
@@ -119,7 +119,8 @@ def siege(unharmed_cluster: LocalCluster) -> Iterator[Siege]:
             assert wire.code(op="mput", keys=keys, values=[b"x" * 10_240] * len(keys)) == "ok"
         for _ in range(3):
             assert wire.code(op="mget", keys=BIG_KEYS, r=2) == "ok"
-        # The largest request and the most replies, so that what the allocator keeps is there before all measurements.
+        # Send the largest request and queue the most replies now, so that the baseline includes the allocator's
+        # reserves.
         assert wire.code(op="get", key=b"k" * ((16 << 20) - 100)) == "too_large"
         _most_memory_for_deaf_client(cluster, wire, 100)
         yield Siege(cluster)
@@ -127,7 +128,7 @@ def siege(unharmed_cluster: LocalCluster) -> Iterator[Siege]:
 
 @pytest.fixture
 def wire(siege: Siege) -> Iterator[WireSocket]:
-    """Give one connection; afterwards a good request must be served on it and by the same processes as ever."""
+    """Yield a connection. Afterwards, check that it still serves valid requests and that no node has restarted."""
     with siege.cluster.connect(NODE) as connection:
         yield connection
         ctx = connection.ask(op="get", key=b"good").get("ctx")
@@ -136,7 +137,7 @@ def wire(siege: Siege) -> Iterator[WireSocket]:
     siege.cluster.assert_unharmed(siege.pids)
 
 
-def test_bodies_cut_short_or_with_bytes_behind_them_are_refused(siege: Siege, wire: WireSocket) -> None:
+def test_truncated_bodies_and_trailing_bytes_are_rejected(siege: Siege, wire: WireSocket) -> None:
     for request in cut_short():
         assert siege.throw(wire, request) == "bad_request", request
 
@@ -152,7 +153,7 @@ def test_a_value_of_the_wrong_type_is_refused_in_every_field_of_every_operation(
         assert siege.throw(wire, body(op)) == "ok"
     accepted: dict[tuple[str, str], int] = {}
     for op, name, value, request in wrong_types():
-        is_text = name in ("client", "cl") and value == b""  # There a byte string is read as text.
+        is_text = name in ("client", "cl") and value == b""  # These fields accept a byte string as text.
         if siege.throw(wire, request) == "ok" and not is_text:
             accepted[op, name] = accepted.get((op, name), 0) + 1
             fits = type(value) is type(FIELDS[op].get(name, b"")) or (name == "id" and value == b"")
@@ -179,7 +180,7 @@ def test_every_tag_but_64_is_refused_everywhere(siege: Siege, wire: WireSocket) 
     assert siege.throw(wire, body("get", key=CBORTag(64, "text"))) == "bad_request"
 
 
-def test_what_is_no_strict_map_is_refused(siege: Siege, wire: WireSocket) -> None:
+def test_body_that_is_not_a_strict_cbor_map_is_rejected(siege: Siege, wire: WireSocket) -> None:
     for request in unstructured():
         assert siege.throw(wire, request) == "bad_request", request[:100]
 
@@ -190,7 +191,7 @@ def test_byte_strings_are_read_as_text_where_perl_and_ruby_send_them(siege: Sieg
     assert wire.ask(op="get", key=b"perl")["values"] == [b"5"]
 
 
-def test_limits_are_told_apart_from_mistakes(siege: Siege, wire: WireSocket) -> None:
+def test_exceeded_limits_and_invalid_requests_have_distinct_codes(siege: Siege, wire: WireSocket) -> None:
     for request, code in (
         (body("put", key=b"k" * 1024, value=b"v" * 10_240), "ok"),
         (body("put", key=b"k" * 1025), "too_large"),
@@ -225,7 +226,7 @@ def test_limits_are_told_apart_from_mistakes(siege: Siege, wire: WireSocket) -> 
         assert siege.throw(wire, request) == code, request[:100]
 
 
-def test_a_message_of_any_other_shape_is_refused_in_its_own_shape(siege: Siege, wire: WireSocket) -> None:
+def test_invalid_framing_is_rejected_with_a_matching_envelope(siege: Siege, wire: WireSocket) -> None:
     ping = dumps({"id": 1, "op": "ping"})
     for frames in ([ping, ping], [b"", ping, b""], [b"x", ping], [b"", b"", ping], [ping, b""], [b""] * 10_000):
         siege.cases += 1
@@ -258,7 +259,7 @@ def test_good_requests_between_bad_ones_are_all_served(siege: Siege, wire: WireS
     assert served == {10_000 + number for number in range(good)}
 
 
-def test_a_flood_of_refused_requests_is_answered_and_counted_to_the_last(siege: Siege, wire: WireSocket) -> None:
+def test_every_request_of_an_invalid_flood_is_answered_and_counted(siege: Siege, wire: WireSocket) -> None:
     refused_before = siege.cluster.metric(NODE, "kvbus_bad_requests_total")
     for _ in range(5000):
         wire.send_frames([b"\xff"])
@@ -268,7 +269,7 @@ def test_a_flood_of_refused_requests_is_answered_and_counted_to_the_last(siege: 
     assert siege.cluster.metric(NODE, "kvbus_bad_requests_total") - refused_before == 5000
 
 
-def test_a_message_over_the_limit_ends_only_its_own_connection(siege: Siege, wire: WireSocket) -> None:
+def test_oversized_message_closes_only_its_own_connection(siege: Siege, wire: WireSocket) -> None:
     with siege.cluster.connect(NODE) as loud:
         assert loud.code(op="ping") == "ok"
         loud.send_frames([b"x" * ((16 << 20) + 1)])
@@ -280,7 +281,7 @@ def test_a_message_over_the_limit_ends_only_its_own_connection(siege: Siege, wir
         assert loud.code(op="ping") == "ok", "a new connection of the same client is welcome"
 
 
-def test_bytes_that_are_no_zeromq_hurt_nobody(siege: Siege, wire: WireSocket) -> None:
+def test_non_zeromq_bytes_do_not_affect_other_clients(siege: Siege, wire: WireSocket) -> None:
     random = Random(SEED)
     host, _, port = siege.cluster.node(NODE).client.removeprefix("tcp://").rpartition(":")
     greeting = b"\xff" + b"\x00" * 8 + b"\x7f\x03\x00NULL" + b"\x00" * 48
@@ -299,7 +300,7 @@ def test_bytes_that_are_no_zeromq_hurt_nobody(siege: Siege, wire: WireSocket) ->
         assert wire.code(op="ping") == "ok"
 
 
-def test_clients_that_come_and_go_in_a_storm_leave_nothing_behind(siege: Siege, wire: WireSocket) -> None:
+def test_node_keeps_serving_during_a_connection_storm(siege: Siege, wire: WireSocket) -> None:
     for number in range(300):
         with siege.cluster.connect(NODE) as visitor:
             if number % 3 == 0:
@@ -310,8 +311,8 @@ def test_clients_that_come_and_go_in_a_storm_leave_nothing_behind(siege: Siege, 
             assert wire.code(op="ping") == "ok"
 
 
-def test_a_client_that_floods_a_node_and_goes_does_not_take_it_along(siege: Siege, wire: WireSocket) -> None:
-    """The whole node under a flood; ``test_flooded_sockets`` shows the cause without depending on its speed."""
+def test_node_survives_a_client_that_floods_and_disconnects(siege: Siege, wire: WireSocket) -> None:
+    """This floods a whole node. ``test_flooded_sockets`` reproduces the cause independently of the node's speed."""
     with siege.cluster.connect(NODE) as flood:
         request = dumps({"id": 1, "op": "mget", "keys": [b"absent-%d" % number for number in range(64)]})
         for _ in range(4000):
@@ -322,7 +323,7 @@ def test_a_client_that_floods_a_node_and_goes_does_not_take_it_along(siege: Sieg
     assert wire.code(op="ping") == "ok"
 
 
-def test_a_client_that_never_reads_cannot_make_the_node_keep_its_replies(siege: Siege, wire: WireSocket) -> None:
+def test_reply_memory_is_bounded_for_a_client_that_never_reads(siege: Siege, wire: WireSocket) -> None:
     """600 requests of 3 KB ask for 2.4 GB of replies."""
     before = siege.cluster.memory_kib(NODE)
     most = _most_memory_for_deaf_client(siege.cluster, wire, 600)
@@ -331,7 +332,7 @@ def test_a_client_that_never_reads_cannot_make_the_node_keep_its_replies(siege: 
     assert most - before < 64 << 10
 
 
-def test_a_scan_over_many_deleted_keys_ends(siege: Siege, wire: WireSocket) -> None:
+def test_scan_over_many_tombstones_terminates(siege: Siege, wire: WireSocket) -> None:
     keys = [b"gone-%04d" % number for number in range(1000)]
     reply = wire.ask(op="mput", keys=keys, values=[b""] * len(keys))
     for key, ctx in zip(keys, cast("list[bytes]", reply["ctxs"]), strict=True):
@@ -342,7 +343,7 @@ def test_a_scan_over_many_deleted_keys_ends(siege: Siege, wire: WireSocket) -> N
         assert wire.ask(op="scan", prefix=b"gone-", limit=1, r=quorum)["keys"] == []
 
 
-def test_all_of_this_cost_less_than_20_mb(siege: Siege) -> None:
+def test_all_invalid_input_grows_memory_by_less_than_20_mb(siege: Siege) -> None:
     grown_kib = _settled_memory_kib(siege.cluster) - siege.memory_kib
     print(f"{siege.cases} hostile messages, {grown_kib} KiB")
     assert siege.cases > 10_000

@@ -1,4 +1,4 @@
-"""Strangers and impostors at the peer port: refused, told why, logged and counted; the cluster goes on."""
+"""Unknown and impersonated peers are rejected with a reason, logged and counted, and the cluster keeps serving."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def cluster(unharmed_cluster: LocalCluster) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def stranger(cluster: LocalCluster) -> Iterator[WireSocket]:
-    """Give a DEALER at n1's peer port; afterwards the whole cluster must serve a write with all three replicas."""
+    """Yield a DEALER connected to n1's peer port. Afterwards, writes to all three replicas must succeed."""
     with WireSocket(cluster.node("n1").peer) as socket:
         yield socket
     cluster.wait_until_whole()
 
 
 def _count_after(cluster: LocalCluster, counter: str, before: float, expected: int) -> float:
-    """Return by how much the counter of n1 has grown, as soon as that is ``expected`` or the time is up."""
+    """Wait until n1's counter has grown by ``expected`` or the wait times out, and return the increase."""
     give_up = monotonic() + 20
     while (grown := cluster.metric("n1", counter) - before) < expected and monotonic() < give_up:
         sleep(0.02)
@@ -52,7 +52,7 @@ def _count_after(cluster: LocalCluster, counter: str, before: float, expected: i
 
 
 def _hello(cluster: LocalCluster, name: str) -> Hello:
-    """Return what the node ``name`` itself says at its links: an impostor that has read its data directory."""
+    """Return the hello that node ``name`` sends, as an impostor with access to its data directory could."""
     node = cluster.node(name)
     config = load_config(Path(node.config), {})
     identity = json.loads(Path(node.data_dir, "node.json").read_bytes())
@@ -85,9 +85,7 @@ def _engine_key(cluster: LocalCluster, key: bytes) -> bytes:
     return keyspace.engine_head(key_hash("default", key) >> 58) + key
 
 
-def test_every_wrong_hello_is_refused_with_its_mend_counted_and_logged(
-    cluster: LocalCluster, stranger: WireSocket
-) -> None:
+def test_invalid_hello_is_rejected_with_a_fix_counted_and_logged(cluster: LocalCluster, stranger: WireSocket) -> None:
     good = _hello(cluster, "n3")
     before = cluster.metric("n1", "kvbus_peer_refusals_total")
     wrong = {
@@ -106,7 +104,7 @@ def test_every_wrong_hello_is_refused_with_its_mend_counted_and_logged(
     assert cluster.metric("n1", "kvbus_peer_refusals_total") - before == len(wrong)
 
 
-def test_whoever_does_not_say_hello_is_told_to(cluster: LocalCluster, stranger: WireSocket) -> None:
+def test_frames_before_the_handshake_are_rejected(cluster: LocalCluster, stranger: WireSocket) -> None:
     random = Random(SEED)
     dropped = cluster.metric("n1", "kvbus_dropped_peer_messages_total")
     data = pack_head(READ, space=0, batch=1, epoch=Epoch(1)) + pack_column([b"\0" * 6])
@@ -130,7 +128,7 @@ def test_a_thousand_wrong_names_do_not_fill_the_log(cluster: LocalCluster, stran
     assert len(cluster.log("n1")) - before < 100_000
 
 
-def test_messages_of_many_frames_and_over_the_cap_are_dropped(cluster: LocalCluster, stranger: WireSocket) -> None:
+def test_messages_with_too_many_frames_or_bytes_are_dropped(cluster: LocalCluster, stranger: WireSocket) -> None:
     assert _refusal(stranger, *[b"x"] * 10_000) == "say hello first"
     with WireSocket(cluster.node("n1").peer) as loud:
         loud.send_frames([b"\x10" * (MAX_FRAME_BYTES + 1)])
@@ -141,8 +139,8 @@ def test_messages_of_many_frames_and_over_the_cap_are_dropped(cluster: LocalClus
     assert _count_after(cluster, "kvbus_dropped_peer_messages_total", dropped, 1) >= 1
 
 
-def test_a_link_that_an_impostor_took_goes_back_to_its_owner(cluster: LocalCluster, stranger: WireSocket) -> None:
-    """n3 learns with its next frame that its hello counts no more, says hello again and has its link back."""
+def test_peer_regains_its_link_from_an_impostor(cluster: LocalCluster, stranger: WireSocket) -> None:
+    """n3's next frame reveals that its handshake was superseded, so n3 repeats it and regains the link."""
     _take_the_place_of(cluster, stranger, "n3")
     with cluster.connect("n3") as wire:
         assert wire.code(op="put", key=b"stolen", value=b"v", w=2, deadline_ms=3000) == "ok"
@@ -152,7 +150,7 @@ def test_a_link_that_an_impostor_took_goes_back_to_its_owner(cluster: LocalClust
     assert answer == REFUSED + b"say hello first"
 
 
-def test_garbage_from_a_welcome_sender_is_counted_frame_by_frame(cluster: LocalCluster, stranger: WireSocket) -> None:
+def test_each_invalid_frame_from_an_accepted_peer_is_counted(cluster: LocalCluster, stranger: WireSocket) -> None:
     random = Random(SEED)
     _take_the_place_of(cluster, stranger, "n2")
     before = cluster.metric("n1", "kvbus_peer_protocol_errors_total")
@@ -160,7 +158,7 @@ def test_garbage_from_a_welcome_sender_is_counted_frame_by_frame(cluster: LocalC
     frames = [frame for frame in frames if frame[:1] != b"\x01"]
     for kind in (WRITE, WRITE_ACK, READ, READ_ANSWER, SCAN, SCAN_ANSWER, 0x18, 0x1F, 0x20, 0xFF):
         head = pack_head(kind, space=0, batch=random.getrandbits(64), epoch=Epoch(1))
-        # A first word of 4 bytes that is no count of what follows.
+        # The first four bytes are a count that does not match the payload.
         frames += [head + b"\xff\xff\xff\x7f" + random.randbytes(random.randrange(64)) for _ in range(100)]
     for begin in range(0, len(frames), 100):
         stranger.send_frames(frames[begin : begin + 100])
@@ -206,8 +204,10 @@ def test_an_engine_key_without_a_user_key_is_refused(cluster: LocalCluster, stra
         assert b"" not in [entry.key for entry in client.scan(r=1)]
 
 
-def test_lying_answers_to_what_is_under_way_end_in_honest_errors(cluster: LocalCluster, stranger: WireSocket) -> None:
-    """n3 says nothing (it is asked through a link that it no longer serves); the impostor answers in its place."""
+def test_forged_replies_to_in_flight_requests_yield_only_expected_codes(
+    cluster: LocalCluster, stranger: WireSocket
+) -> None:
+    """The impostor holds n3's link, so n3 gets no requests and the impostor replies in its place."""
     _take_the_place_of(cluster, stranger, "n3")
     incarnation = _hello(cluster, "n1").incarnation
     lies: list[bytes] = []
@@ -229,5 +229,5 @@ def test_lying_answers_to_what_is_under_way_end_in_honest_errors(cluster: LocalC
             wire.send(op="scan", prefix=b"lie-", r=3, deadline_ms=1000)
             stranger.send_frames(lies[number * 40 : (number + 1) * 40])
         for _ in range(180):
-            # An empty SCAN_ANSWER that is not the end says that a copy is damaged.
+            # An empty SCAN_ANSWER that is not the last one reports a corrupt replica.
             assert code_of(wire.receive()) in ("ok", "timeout", "no_quorum", "corrupt", "overloaded")

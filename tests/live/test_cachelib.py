@@ -1,4 +1,4 @@
-"""The documented behaviour of a cachelib cache, and what Flask-Caching hands to one."""
+"""The cachelib backend: documented cachelib behaviour and Flask-Caching integration."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cache(unharmed_cluster: LocalCluster) -> KvbusCache:
     return cache
 
 
-def test_values_come_back_as_they_were(cache: KvbusCache) -> None:
+def test_values_round_trip(cache: KvbusCache) -> None:
     values = {"a": 7, "b": "text", "c": b"bytes", "d": True, "e": {"f": [1.5]}}
     assert cache.set_many(values) == list(values)
     assert cache.get_dict(*values) == values
@@ -34,7 +34,7 @@ def test_values_come_back_as_they_were(cache: KvbusCache) -> None:
     assert cache.get_many("a", "b", "c") == [None, None, b"bytes"]
 
 
-def test_a_value_lives_for_its_timeout(cache: KvbusCache) -> None:
+def test_value_expires_after_its_timeout(cache: KvbusCache) -> None:
     cache.set("brief", 1, timeout=timedelta(seconds=1))
     cache.set("for ever", 1, timeout=0)
     cache.set("usual", 1)
@@ -42,17 +42,17 @@ def test_a_value_lives_for_its_timeout(cache: KvbusCache) -> None:
     assert cache.get_many("brief", "for ever", "usual") == [None, 1, 1]
 
 
-def test_add_leaves_what_is_there(cache: KvbusCache) -> None:
+def test_add_keeps_an_existing_value(cache: KvbusCache) -> None:
     assert cache.add("key", "first")
     assert not cache.add("key", "second")
     assert cache.get("key") == "first"
 
 
-def test_numbers_begin_at_nought(cache: KvbusCache) -> None:
+def test_counters_start_at_zero(cache: KvbusCache) -> None:
     assert (cache.inc("visits", 3), cache.dec("visits"), cache.get("visits")) == (3, 2, 2)
 
 
-def test_clear_leaves_what_has_another_prefix(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
+def test_clear_keeps_keys_with_another_prefix(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
     cache.set("key", 1)
     with Client(unharmed_cluster.addresses) as client:
         client.put("no cache", "stays")
@@ -68,7 +68,7 @@ def test_another_serializer_can_be_set(cache: KvbusCache, unharmed_cluster: Loca
         assert client.get("flask/key").value == b'{"a": 1}'
 
 
-def test_what_cannot_be_dumped_is_not_stored(cache: KvbusCache) -> None:
+def test_unserializable_value_is_not_stored(cache: KvbusCache) -> None:
     cache.serializer = JSONSerializer()
     assert not cache.set("key", b"no JSON")
     assert not cache.add("key", b"no JSON")
@@ -76,7 +76,7 @@ def test_what_cannot_be_dumped_is_not_stored(cache: KvbusCache) -> None:
     assert not cache.has("key")
 
 
-def test_flask_caching_takes_it_by_its_name(unharmed_cluster: LocalCluster) -> None:
+def test_flask_caching_loads_the_backend_by_name(unharmed_cluster: LocalCluster) -> None:
     import flask
     import flask_caching
 

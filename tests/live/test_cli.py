@@ -1,4 +1,4 @@
-"""The command line is a contract: its commands, JSON shapes and exit codes, against a real cluster of three nodes."""
+"""The CLI's commands, JSON output and exit codes, tested against a real three-node cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Json:
     return found
 
 
-def test_cluster_json_has_the_contracts_fields_and_ports(cluster: LocalCluster) -> None:
+def test_cluster_json_has_the_documented_fields_and_ports(cluster: LocalCluster) -> None:
     nodes: list[Json] = json.loads((cluster.folder / "cluster.json").read_text())["nodes"]
     assert [node["name"] for node in nodes] == ["n1", "n2", "n3"]
     base = int(nodes[0]["client"].rpartition(":")[2])
@@ -48,7 +48,7 @@ def test_cluster_json_has_the_contracts_fields_and_ports(cluster: LocalCluster) 
 
 
 @pytest.mark.parametrize("asked", [["--raw"], []], ids=["by option", "into a pipe"])
-def test_the_value_alone_is_written(cluster: LocalCluster, asked: list[str]) -> None:
+def test_raw_or_piped_get_prints_only_the_value(cluster: LocalCluster, asked: list[str]) -> None:
     def raw(key: str, *options: str) -> tuple[int, bytes, str]:
         command = [sys.executable, "-m", "kvbus", "get", key, *asked, *options, "--dir", str(cluster.folder)]
         done = subprocess.run(command, capture_output=True, check=False)
@@ -73,12 +73,12 @@ def test_the_value_alone_is_written(cluster: LocalCluster, asked: list[str]) -> 
     assert raw("raw", "--receipt")[0] == (2 if asked else 0)
 
 
-def test_a_table_that_is_asked_for_comes_into_a_pipe_too(cluster: LocalCluster) -> None:
+def test_explicit_table_output_is_used_in_a_pipe(cluster: LocalCluster) -> None:
     as_json(cluster, "put", "raw-table", "beer")
     assert re.search(r"^raw-table +beer +D", kvbus(cluster, "get", "raw-table", "-o", "table").stdout, re.MULTILINE)
 
 
-def test_a_put_and_a_get_tell_one_story(cluster: LocalCluster) -> None:
+def test_put_and_get_report_the_same_clock(cluster: LocalCluster) -> None:
     put = as_json(cluster, "put", "story", "once")
     assert list(put) == ["key", "ctx", "clock", "rev", "degraded"]
     get = as_json(cluster, "get", "story")
@@ -88,7 +88,7 @@ def test_a_put_and_a_get_tell_one_story(cluster: LocalCluster) -> None:
     assert get["clock"] == put["clock"] == [["n1", 1]]
 
 
-def test_the_node_that_is_connected_to_coordinates(cluster: LocalCluster) -> None:
+def test_connected_node_is_the_coordinator(cluster: LocalCluster) -> None:
     addresses = {node: cluster.node(node).client for node in cluster.names}
     first = json.loads(run_kvbus("put", "turns", "a", "--connect", addresses["n2"], "-o", "json").stdout)
     assert first["clock"] == [["n2", 1]]
@@ -145,13 +145,13 @@ def test_all_keys_with_a_prefix_are_deleted_and_no_others(cluster: LocalCluster)
     assert kvbus(cluster, "delete", "cli-al", "--prefix", "--receipt").returncode == 2
 
 
-def test_counting_in_an_ap_keyspace_is_refused_with_the_way_out(cluster: LocalCluster) -> None:
+def test_incr_in_an_ap_keyspace_is_rejected_with_advice(cluster: LocalCluster) -> None:
     done = kvbus(cluster, "incr", "cli-count")
     assert done.returncode == 1
     assert "both sides of a cut network would count; use a CP keyspace" in done.stderr
 
 
-def test_what_is_left_of_a_life_is_shown_and_prolonged(cluster: LocalCluster) -> None:
+def test_get_shows_remaining_ttl_and_touch_extends_it(cluster: LocalCluster) -> None:
     as_json(cluster, "put", "cli-life", "x", "--ttl-ms", "600000")
     assert as_json(cluster, "touch", "cli-life", "9000000") == {"key": "cli-life", "touched": True}
     (left,) = as_json(cluster, "get", "cli-life")["ttls_ms"]
@@ -160,7 +160,7 @@ def test_what_is_left_of_a_life_is_shown_and_prolonged(cluster: LocalCluster) ->
     assert as_json(cluster, "touch", "cli-never", "1000", code=3) == {"key": "cli-never", "touched": False}
 
 
-def test_a_receipt_and_an_explanation_come_when_asked_for(cluster: LocalCluster) -> None:
+def test_receipt_and_explain_are_printed_on_request(cluster: LocalCluster) -> None:
     put = as_json(cluster, "put", "worth", "x", "--w", "3", "--receipt")
     assert put["receipt"]["replicas"] == ["n1", "n2", "n3"]
     get = as_json(cluster, "get", "worth", "--r", "2", "--receipt", "--explain")
@@ -170,7 +170,7 @@ def test_a_receipt_and_an_explanation_come_when_asked_for(cluster: LocalCluster)
     assert all(f"{n} {word}" in drawn for n, word in enumerate(("partition", "coordinator", "replicas"), 1))
 
 
-def test_bytes_come_in_by_standard_input_and_out_as_base64(cluster: LocalCluster) -> None:
+def test_binary_value_is_read_from_stdin_and_printed_as_base64(cluster: LocalCluster) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "kvbus", "put", "binary", "-", "--dir", str(cluster.folder)],
         env=environment(),
@@ -181,7 +181,7 @@ def test_bytes_come_in_by_standard_input_and_out_as_base64(cluster: LocalCluster
     assert as_json(cluster, "get", "binary")["values"] == [{"b64": "Yf9i"}]
 
 
-def test_a_ttl_ends(cluster: LocalCluster) -> None:
+def test_value_expires_after_its_ttl(cluster: LocalCluster) -> None:
     as_json(cluster, "put", "brief", "x", "--ttl-ms", "1")
     as_json(cluster, "get", "brief", code=3)
 
@@ -202,7 +202,7 @@ def test_load_names_bad_lines_and_stores_all_others(cluster: LocalCluster, tmp_p
     assert len(as_json(cluster, "scan", "load-", "--limit", "7")["keys"]) == 7
 
 
-def test_an_unfit_request_is_an_error_with_its_code(cluster: LocalCluster) -> None:
+def test_rejected_request_reports_its_error_code(cluster: LocalCluster) -> None:
     assert as_json(cluster, "get", "x", "--ks", "nope", code=1)["error"]["code"] == "unknown_keyspace"
     assert as_json(cluster, "put", "x", "v" * 10_241, code=1)["error"]["code"] == "too_large"
     cas = as_json(cluster, "cas", "x", "v", "--rev", "0", code=1)["error"]
@@ -223,13 +223,13 @@ def test_an_unfit_request_is_an_error_with_its_code(cluster: LocalCluster) -> No
         ("frob",),
     ],
 )
-def test_a_misuse_exits_with_two(cluster: LocalCluster, arguments: tuple[str, ...]) -> None:
+def test_usage_error_exits_with_status_2(cluster: LocalCluster, arguments: tuple[str, ...]) -> None:
     done = kvbus(cluster, *arguments)
     assert done.returncode == 2
     assert "Traceback" not in done.stderr
 
 
-def test_without_a_place_both_ways_to_name_one_are_told() -> None:
+def test_missing_cluster_address_error_names_dir_and_connect() -> None:
     done = run_kvbus("get", "k")
     assert done.returncode == 2
     assert "--dir" in done.stderr
@@ -250,7 +250,7 @@ def test_status_asks_each_node_and_ring_shows_all_partitions(cluster: LocalClust
     assert re.search(r"default +AP +2 of 3 +2 of 3 +the last write +degraded", kvbus(cluster, "status").stdout)
 
 
-def test_check_says_ok_or_what_is_wrong(cluster: LocalCluster) -> None:
+def test_check_reports_ok_or_its_findings(cluster: LocalCluster) -> None:
     assert as_json(cluster, "check") == {"cluster": cluster.folder.name, "ok": True, "findings": []}
     assert kvbus(cluster, "check").stdout.startswith("ok: all 3 nodes ")
     cluster.kill("n3")
@@ -260,7 +260,7 @@ def test_check_says_ok_or_what_is_wrong(cluster: LocalCluster) -> None:
     assert as_json(cluster, "check", code=1)["findings"][0]["name"] == "n3"
 
 
-def test_a_lost_node_refuses_demands_and_degrades_targets(cluster: LocalCluster) -> None:
+def test_node_loss_fails_strict_quorums_and_degrades_best_effort_ones(cluster: LocalCluster) -> None:
     pid = cluster.pid("n3")
     assert kvbus(cluster, "cluster", "kill", "n3").stdout == "killed n3\n"
     states = {node["name"]: node["state"] for node in as_json(cluster, "cluster", "status")["nodes"]}
@@ -281,7 +281,7 @@ def test_a_lost_node_refuses_demands_and_degrades_targets(cluster: LocalCluster)
     assert as_json(cluster, "put", "strict", "x", "--w", "3")["degraded"] is False
 
 
-def test_a_killed_node_is_down_by_the_word_of_the_others_until_it_is_back(cluster: LocalCluster) -> None:
+def test_peers_report_a_killed_node_as_down_until_it_restarts(cluster: LocalCluster) -> None:
     def told() -> list[tuple[str, str, list[str]]]:
         return [(node["name"], node["status"], node["witnesses"]) for node in as_json(cluster, "status")["nodes"]]
 
@@ -298,7 +298,7 @@ def test_a_killed_node_is_down_by_the_word_of_the_others_until_it_is_back(cluste
     assert told() == all_up
 
 
-def test_nobody_there_is_an_error_and_not_an_unknown_outcome() -> None:
+def test_unreachable_cluster_is_a_definite_error() -> None:
     port = free_base_port(1)
     done = run_kvbus("put", "k", "v", "--connect", f"tcp://127.0.0.1:{port}", "-o", "json")
     assert done.returncode == 1
@@ -313,12 +313,12 @@ def test_a_running_cluster_is_not_started_twice(cluster: LocalCluster) -> None:
     assert kvbus(cluster, "cluster", "start", "n1").stdout == "n1 is running already\n"
 
 
-def test_a_cluster_goes_down_and_comes_up_with_its_data(tmp_path: Path) -> None:
+def test_data_survives_cluster_down_and_up(tmp_path: Path) -> None:
     with local_cluster(
         tmp_path / "once again", nodes=2, settings='[keyspaces.latest]\nconflicts = "newest"\n'
     ) as running:
         as_json(running, "put", "kept", "x", "--w", "2")
-        # There every write is one without a context.
+        # In a last-write-wins keyspace, every write ignores its context.
         assert kvbus(running, "delete", "gone", "--ctx", "", "--ks", "latest").stdout.startswith("deleted gone ")
         assert kvbus(running, "delete", "kept", "--ctx", "").stdout.startswith("removed nothing ")
         assert kvbus(running, "cluster", "down").stdout == "stopped n1, n2\n"
@@ -331,7 +331,7 @@ def test_a_cluster_goes_down_and_comes_up_with_its_data(tmp_path: Path) -> None:
         assert as_json(running, "get", "kept", "--r", "2")["values"] == ["x"]
 
 
-def test_a_reused_process_number_is_left_alone(tmp_path: Path) -> None:
+def test_process_with_a_reused_pid_is_not_stopped(tmp_path: Path) -> None:
     bystander = subprocess.Popen(["sleep", "60"])
     try:
         with local_cluster(tmp_path / "stale", nodes=1) as running:
@@ -349,5 +349,5 @@ def test_a_reused_process_number_is_left_alone(tmp_path: Path) -> None:
         bystander.wait()
 
 
-def test_the_version_is_told() -> None:
+def test_version_flag_prints_the_version() -> None:
     assert run_kvbus("--version").stdout.startswith("kvbus 0.")

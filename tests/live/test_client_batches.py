@@ -1,4 +1,4 @@
-"""Errors of a batch: raised, returned to those who look, and raised later for those who do not."""
+"""Per-key batch errors are raised immediately, returned in the replies, or raised later if never inspected."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def line_of(told: pytest.WarningsRecorder) -> str:
         pickle.dumps,
     ],
 )
-def test_a_program_that_looks_at_the_errors_goes_on(address: str, look: Callable[[object], object]) -> None:
+def test_inspected_errors_are_not_raised(address: str, look: Callable[[object], object]) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         with Client(address) as client:
@@ -83,14 +83,14 @@ def test_a_program_that_looks_at_the_errors_goes_on(address: str, look: Callable
         assert [isinstance(reply, BadRequest) for reply in kept] == [False, True, False, True]
 
 
-def test_replies_of_several_batches_may_be_put_together(address: str) -> None:
+def test_replies_of_several_batches_can_be_concatenated(address: str) -> None:
     with Client(address) as client:
         assert len(client.get_many(KEYS) + client.get_many(KEYS)) == 8
         found: list[object] = [None]
         assert len(found + client.get_many(KEYS)) == 5
 
 
-def test_replies_that_a_fork_has_copied_are_left_to_the_parent(address: str) -> None:
+def test_forked_child_does_not_report_its_parents_batch_errors(address: str) -> None:
     code = """
 import os, sys
 from kvbus import Client
@@ -111,14 +111,14 @@ main()
 
 
 def use(address: str, batch: Callable[[Client], object], then: Callable[[Client], object]) -> None:
-    """Throw a batch's replies away, then do something else."""
+    """Discard a batch's replies, then call ``then``."""
     with Client(address) as client:
         batch(client)
         then(client)
 
 
 @pytest.mark.filterwarnings("ignore:nobody looked")
-def test_errors_that_nobody_looked_at_are_raised_by_the_end_of_the_clients_block(address: str) -> None:
+def test_uninspected_errors_are_raised_when_the_client_block_exits(address: str) -> None:
     for batch in (lambda client: client.put_many(ITEMS), lambda client: client.get_many(KEYS)):
         with pytest.raises(BadRequest):
             use(address, batch, lambda client: client.put("c", "5"))
@@ -126,13 +126,13 @@ def test_errors_that_nobody_looked_at_are_raised_by_the_end_of_the_clients_block
             use(address, batch, lambda _: 1 / 0)
 
 
-def test_a_warning_names_the_line_that_threw_the_replies_away(client: Client) -> None:
+def test_warning_names_the_line_that_discarded_the_replies(client: Client) -> None:
     with pytest.warns(RuntimeWarning, match=TOLD) as told:
         client.put_many(ITEMS)  # the puts
     assert "# the puts" in line_of(told)
 
 
-def test_a_pipeline_raises_an_error_that_nobody_can_ask_for(client: Client) -> None:
+def test_pipeline_raises_the_error_of_a_discarded_result(client: Client) -> None:
     with pytest.raises(BadRequest):
         fill(client)
     kept: list[object] = []
@@ -147,7 +147,7 @@ def test_a_pipeline_raises_an_error_that_nobody_can_ask_for(client: Client) -> N
     del worse
 
 
-def test_a_result_that_nobody_asked_for_is_raised_by_the_end_of_the_clients_block(address: str) -> None:
+def test_unread_pipeline_error_is_raised_when_the_client_block_exits(address: str) -> None:
     def count(client: Client) -> int:
         with client.pipeline() as batch:
             written = [batch.put(key, value) for key, value in ITEMS]
@@ -158,7 +158,7 @@ def test_a_result_that_nobody_asked_for_is_raised_by_the_end_of_the_clients_bloc
         assert count(client) == 4
 
 
-def test_errors_are_raised_at_once_or_dropped_where_that_is_wanted(client: Client) -> None:
+def test_raise_on_error_raises_immediately_or_suppresses_errors(client: Client) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for batch in (
@@ -173,7 +173,7 @@ def test_errors_are_raised_at_once_or_dropped_where_that_is_wanted(client: Clien
             pass
 
 
-def test_the_asyncio_client_does_the_same(address: str) -> None:
+def test_async_client_handles_batch_errors_the_same_way(address: str) -> None:
     async def look() -> None:
         async with AsyncClient(address) as client:
             assert isinstance((await client.get_many(KEYS))[1], BadRequest)
@@ -192,7 +192,7 @@ def test_the_asyncio_client_does_the_same(address: str) -> None:
         asyncio.run(do_not())
 
 
-def test_the_parts_of_a_long_batch_do_not_wait_for_a_silent_node_one_after_the_other() -> None:
+def test_chunks_of_a_large_batch_do_not_time_out_one_by_one() -> None:
     items = [(b"%d" % number, b"v") for number in range(20_000)]
 
     async def put(address: str) -> list[PutReply | ClientError]:

@@ -1,4 +1,4 @@
-"""A client that is closed while its operations are under way."""
+"""Closing a client while operations are in flight."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 from kvbus.client import AsyncClient, Unreachable
 
 
-def test_a_batch_of_several_parts_ends_with_an_outcome_for_each_operation() -> None:
+def test_close_gives_every_operation_of_a_chunked_batch_an_outcome() -> None:
     async def work() -> None:
         client = AsyncClient("tcp://127.0.0.1:9")
         items = [(b"%d" % number, b"v") for number in range(17_000)]

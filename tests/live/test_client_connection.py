@@ -1,4 +1,4 @@
-"""One connection to one node: nothing in it goes to a node that comes later."""
+"""A client connection belongs to one node and never delivers messages to a later node at the same address."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def context() -> Iterator[Context]:
 
 @pytest.fixture
 def address() -> str:
-    """Give an address at which nobody listens yet."""
+    """Return an address on which nothing listens yet."""
     return f"tcp://127.0.0.1:{free_base_port(1)}"
 
 
 def node_at(context: Context, address: str) -> zmq.Socket[bytes]:
-    """Listen as a node does."""
+    """Bind a ROUTER socket, as a node does."""
     node = context.socket(zmq.ROUTER)
     node.setsockopt(zmq.LINGER, 0)
     node.bind(address)
@@ -45,21 +45,21 @@ def wait_for(connection: Connection, state: LinkState) -> None:
 
 
 def heard(node: zmq.Socket[bytes]) -> list[bytes]:
-    """Return what arrived, as soon as something did and nothing more comes."""
+    """Wait for a first message, then return all bodies that arrive until the socket is quiet."""
     bodies: list[bytes] = []
     while node.poll(5000 if not bodies else 100):
         bodies.append(node.recv_multipart()[-1])
     return bodies
 
 
-def test_a_request_to_a_node_that_never_came_is_refused(context: Context, address: str) -> None:
+def test_send_fails_if_the_node_was_never_reachable(context: Context, address: str) -> None:
     connection = Connection(context, address, address, Credentials(""))
     assert [connection.send(b"early %d" % number) for number in range(3)] == [False] * 3
     wait_for(connection, LinkState.DOWN)
     connection.close()
 
 
-def test_a_connection_to_a_node_that_went_never_reaches_who_comes_after_it(context: Context, address: str) -> None:
+def test_lost_connection_never_reaches_a_new_node_at_the_same_address(context: Context, address: str) -> None:
     with node_at(context, address) as node:
         connection = Connection(context, address, address, Credentials(""))
         wait_for(connection, LinkState.CONNECTED)

@@ -1,4 +1,4 @@
-"""Clients where programs use them: after a fork, beside threads, in signal handlers, at the end of a process."""
+"""Client behaviour after a fork, with threads, in signal handlers and at process exit."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ assert client.get("k").value == b"child"
     subprocess.run([sys.executable, "-c", code, node.address], timeout=60, check=True)
 
 
-def test_threads_of_a_forked_child_may_all_begin_with_the_client_at_once(node: FakeNode) -> None:
+def test_threads_of_a_forked_child_can_start_using_the_client_concurrently(node: FakeNode) -> None:
     code = """
 import os, sys, threading, time
 from kvbus import Client
@@ -77,7 +77,7 @@ assert os.waitpid(child, 0)[1] == 0
     subprocess.run([sys.executable, "-c", code, node.address], timeout=60, check=True)
 
 
-def test_an_async_client_works_in_the_loop_of_a_forked_child_and_names_what_a_second_loop_needs(node: FakeNode) -> None:
+def test_async_client_works_after_a_fork_but_rejects_a_second_loop(node: FakeNode) -> None:
     async def use(client: AsyncClient) -> None:
         await client.put("k", "v")
 
@@ -117,7 +117,7 @@ def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNo
 
 
 @pytest.mark.slow
-def test_a_thread_that_waits_holds_up_no_other(node: FakeNode) -> None:
+def test_waiting_thread_does_not_block_other_threads(node: FakeNode) -> None:
     def wait_long() -> None:
         with pytest.raises(RequestTimeout):
             client.get("k", deadline_ms=3000)
@@ -136,11 +136,11 @@ def test_a_thread_that_waits_holds_up_no_other(node: FakeNode) -> None:
             took.append(time.monotonic() - begun)
         assert waiting.is_alive()
         waiting.join()
-    # The one that waits looks at the clock every 25 ms.
+    # The waiting thread checks the clock every 25 ms.
     assert median(took) < 0.015
 
 
-def test_a_thread_that_an_exception_interrupts_leaves_the_network_to_the_others(node: FakeNode) -> None:
+def test_interrupted_thread_hands_network_io_to_other_threads(node: FakeNode) -> None:
     outcomes: list[ClientError] = []
 
     def wait() -> None:
@@ -173,11 +173,11 @@ def test_a_thread_that_an_exception_interrupts_leaves_the_network_to_the_others(
 
 
 @pytest.mark.filterwarnings("ignore:Unclosed:ResourceWarning")
-# The garbage collector may run within, and what it calls is interrupted, too.
+# The garbage collector may run during the call, and its finalizers are then interrupted too.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("is_new", [True, False], ids=["connecting", "connected"])
 def test_a_signal_handler_may_raise_wherever_it_interrupts_the_client(node: FakeNode, is_new: bool) -> None:
-    """A trace function raises where Python runs signals' handlers, too: at the beginning of each function."""
+    """A trace function raises at the start of each function, where Python also runs signal handlers."""
     left = 0
 
     def interrupt(*_: object) -> None:
@@ -236,7 +236,7 @@ def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode
         client.get("k")
 
 
-def test_a_program_ends_silently_beside_a_daemon_thread(node: FakeNode) -> None:
+def test_process_with_a_daemon_thread_exits_without_errors(node: FakeNode) -> None:
     code = """
 import sys, threading, time
 from kvbus import Client
@@ -254,13 +254,13 @@ time.sleep(0.2)
 
 
 @pytest.mark.parametrize("address", ["'127.0.0.1':7400", "${HOST}:7400", "*:7400", "a b:7400", "[::1:7400"])
-def test_an_address_that_cannot_be_used_is_named(address: str) -> None:
+def test_invalid_address_raises_config_error(address: str) -> None:
     with pytest.raises(ConfigError, match=r"host|port"):
         Client(address)
 
 
 @pytest.mark.parametrize("options", [{"keyspace": "\udc80"}, {"ttl_ms": timedelta(minutes=1)}])
-def test_an_option_that_cannot_be_sent_is_refused_and_holds_up_nobody(node: FakeNode, options: Any) -> None:
+def test_unencodable_option_is_rejected_without_blocking_other_operations(node: FakeNode, options: Any) -> None:
     async def use() -> None:
         async with AsyncClient(node.address) as client, asyncio.timeout(2):
             with pytest.raises((TypeError, UnicodeEncodeError)):
@@ -271,7 +271,7 @@ def test_an_option_that_cannot_be_sent_is_refused_and_holds_up_nobody(node: Fake
 
 
 @pytest.mark.parametrize("options", [{"keyspace": "\udc80"}, {"deadline_ms": None}])
-def test_a_client_is_not_made_with_what_no_operation_could_send(node: FakeNode, options: Any) -> None:
+def test_constructor_rejects_unencodable_defaults(node: FakeNode, options: Any) -> None:
     for kind in (Client, AsyncClient):
         with pytest.raises((TypeError, UnicodeEncodeError)):
             kind(node.address, **options)
@@ -286,7 +286,7 @@ def test_text_is_stored_as_utf8_and_errors_can_be_pickled(node: FakeNode) -> Non
             client.put_many([("", b"v")], raise_on_error=True)
         with pytest.raises(TypeError, match="or give a dict"):
             client.put_many(cast("Any", ["a", "b"]))
-    # A copy is made as by pickle.
+    # ``copy`` uses the same protocol as pickle.
     siblings = copy(Siblings([b"1", b"2"], b"c"))
     assert (siblings.values, siblings.ctx) == ([b"1", b"2"], b"c")
     refusal = copy(NoQuorum("no", details={"alive": 1}))

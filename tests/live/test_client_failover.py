@@ -1,4 +1,4 @@
-"""The clients against a cluster of real processes, one of which dies or hangs."""
+"""Client failover in a cluster of real processes when one node dies or hangs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.live.local_cluster import LocalCluster, local_cluster
 
 @pytest.fixture
 def doomed(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Run a cluster for one test, which leaves it without a node."""
+    """Run a cluster for a single test, which kills one of its nodes."""
     with local_cluster(tmp_path / "cluster") as started:
         yield started
 
@@ -39,8 +39,8 @@ def test_a_cluster_serves_the_blocking_client(cluster: LocalCluster) -> None:
         assert sorted(entry.key for entry in client.scan(b"many-")) == keys
 
 
-def test_a_hanging_node_holds_reads_up_only_until_its_heartbeats_are_missed(cluster: LocalCluster) -> None:
-    """The node that hangs is the one that this client asks, once all its connections are up."""
+def test_hung_node_delays_reads_only_until_its_heartbeats_time_out(cluster: LocalCluster) -> None:
+    """The test pauses the node to which the client routes the key once all its connections are up."""
     with Client(cluster.addresses[0], deadline_ms=10_000) as client:
         client.put(b"hanging", b"v")
         links = client._machine.links
@@ -58,7 +58,7 @@ def test_a_hanging_node_holds_reads_up_only_until_its_heartbeats_are_missed(clus
             cluster.signal(home, signal.SIGCONT)
 
 
-def test_a_killed_node_costs_only_the_writes_that_were_under_way(doomed: LocalCluster) -> None:
+def test_killed_node_fails_only_in_flight_writes(doomed: LocalCluster) -> None:
     failed: list[Exception] = []
 
     async def work() -> int:
@@ -83,6 +83,6 @@ def test_a_killed_node_costs_only_the_writes_that_were_under_way(doomed: LocalCl
         return done
 
     assert asyncio.run(work()) > 100
-    # Each worker had at most one write under way at the node.
+    # Each worker had at most one write in flight on the killed node.
     assert len(failed) <= 16
     assert all(isinstance(error, RequestTimeout) and not error.definite for error in failed)

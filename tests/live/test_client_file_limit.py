@@ -1,4 +1,4 @@
-"""A client whose process may open no more files: an error that says so, and service again when there are some."""
+"""A client that runs out of file descriptors reports the cause and recovers when some are released."""
 
 from __future__ import annotations
 
@@ -100,14 +100,14 @@ def child(code: str, kind: str, address: str) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_a_first_call_without_files_names_the_cause_and_the_next_one_works(kind: str, host: str) -> None:
+def test_first_call_without_descriptors_reports_the_cause_and_recovers(kind: str, host: str) -> None:
     with FakeNode(FakeStore()) as node, child(_FIRST_CALL, kind, node.address.replace("127.0.0.1", host)) as user:
         assert user.wait(60) == 0
 
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_a_connection_that_is_lost_without_files_comes_back_when_there_are_some(kind: str, host: str) -> None:
+def test_client_reconnects_once_descriptors_are_available(kind: str, host: str) -> None:
     with FakeNode(FakeStore()) as node, child(_LOST_CONNECTION, kind, node.address.replace("127.0.0.1", host)) as user:
         assert user.stdin is not None
         assert user.stdout is not None

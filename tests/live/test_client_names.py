@@ -1,4 +1,4 @@
-"""Clients of nodes that are given by host names, with name servers of the tests' own."""
+"""Clients that address nodes by host name, tested with a fake DNS resolver."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Tell = Callable[..., None]
 
 @pytest.fixture
 def tell(monkeypatch: pytest.MonkeyPatch) -> Generator[Tell]:
-    """Set a name's addresses; a name of which nothing was told is never answered for."""
+    """Yield a function that sets a host name's addresses. Lookups of all other names hang."""
     known: dict[str, tuple[str, ...]] = {}
     end = Event()
 
@@ -51,7 +51,7 @@ def port_of(node: FakeNode) -> str:
 
 @pytest.mark.parametrize("routing", ["topology", "direct"])
 @pytest.mark.usefixtures("tell")
-def test_a_name_that_nobody_answers_for_holds_no_other_node_up(node: FakeNode, routing: Routing) -> None:
+def test_hanging_lookup_does_not_block_other_nodes(node: FakeNode, routing: Routing) -> None:
     with Client(["hangs.test:7400", node.address], routing=routing, deadline_ms=3000) as client:
         client.put("k", "v")
         begun = monotonic()
@@ -66,7 +66,7 @@ def test_a_name_that_nobody_answers_for_holds_no_other_node_up(node: FakeNode, r
     asyncio.run(work())
 
 
-def test_an_error_says_what_became_of_a_name(tell: Tell) -> None:
+def test_error_reports_the_lookup_status_of_each_name(tell: Tell) -> None:
     tell("unknown.test")
     with Client(["unknown.test:7400", "hangs.test:7400"], deadline_ms=1500) as client:
         told = r"unknown.test:7400 \(Name or service not known\), .*hangs.test:7400 \(the lookup of its name is not"
@@ -75,7 +75,7 @@ def test_an_error_says_what_became_of_a_name(tell: Tell) -> None:
 
 
 @pytest.mark.usefixtures("tell")
-def test_a_client_without_any_connection_waits_without_work() -> None:
+def test_client_without_connections_does_not_busy_wait() -> None:
     with Client("hangs.test:7400", deadline_ms=500) as client:
         begun = process_time()
         with pytest.raises(Unreachable):
@@ -99,7 +99,7 @@ def test_all_addresses_of_a_name_are_tried_and_new_ones_are_found(node: FakeNode
             asyncio.run(work())
 
 
-def test_of_a_names_addresses_those_of_strangers_are_passed_over(node: FakeNode, tell: Tell) -> None:
+def test_addresses_that_belong_to_another_cluster_are_skipped(node: FakeNode, tell: Tell) -> None:
     port = port_of(node)
     tell("n1.test", "127.0.0.1")
     with Client(f"n1.test:{port}", deadline_ms=5000) as client:
@@ -114,7 +114,7 @@ def test_of_a_names_addresses_those_of_strangers_are_passed_over(node: FakeNode,
             assert stranger.frames == []
 
 
-def test_a_program_ends_and_a_forked_child_works_while_a_lookup_hangs(node: FakeNode) -> None:
+def test_hanging_lookup_blocks_neither_exit_nor_a_forked_child(node: FakeNode) -> None:
     code = """
 import os, socket, sys, time
 look_up = socket.getaddrinfo
@@ -134,7 +134,7 @@ if child:
     assert (done.stdout, done.stderr) == ("both\n", "")
 
 
-def test_a_name_is_found_where_no_thread_can_be_started(
+def test_name_is_resolved_when_no_thread_can_be_started(
     node: FakeNode, tell: Tell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_thread: object) -> None:

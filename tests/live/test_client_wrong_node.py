@@ -1,4 +1,4 @@
-"""Somebody else takes a node's address while a client is connected: it gets nothing."""
+"""A client sends no operations to a node of another cluster that takes over a known address."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def node() -> Generator[FakeNode]:
 
 
 @pytest.mark.parametrize("pause_seconds", [0.0, 0.2])
-def test_a_client_that_did_nothing_meanwhile_sends_a_stranger_nothing(node: FakeNode, pause_seconds: float) -> None:
+def test_idle_client_sends_nothing_to_a_node_of_another_cluster(node: FakeNode, pause_seconds: float) -> None:
     with Client(node.address) as client:
         client.put("k", "v")
         node.stop()
@@ -32,7 +32,7 @@ def test_a_client_that_did_nothing_meanwhile_sends_a_stranger_nothing(node: Fake
             assert client.get("k").value == b"v"
 
 
-def test_the_asyncio_client_does_the_same(node: FakeNode) -> None:
+def test_async_client_sends_nothing_to_a_node_of_another_cluster(node: FakeNode) -> None:
     async def work() -> None:
         async with AsyncClient(node.address) as client:
             await client.put("k", "v")

@@ -1,4 +1,4 @@
-"""Both clients over real sockets, against nodes of one thread each."""
+"""The blocking and asyncio clients over real sockets, against fake nodes that each run in a thread."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 @pytest.fixture
 def nodes() -> Generator[list[FakeNode]]:
-    """Serve three nodes that share one store, two replicas a partition."""
+    """Run three fake nodes that share one store, with a replication factor of two."""
     store = FakeStore()
     served = [FakeNode(store) for _ in range(3)]
     for node in served:
@@ -74,7 +74,7 @@ def test_a_url_opens_a_client(nodes: list[FakeNode]) -> None:
         assert client.get(b"k").value == b"v"
 
 
-def test_siblings_show_and_modify_merges_them(nodes: list[FakeNode]) -> None:
+def test_get_exposes_siblings_and_modify_merges_them(nodes: list[FakeNode]) -> None:
     with Client(addresses(nodes)) as client:
         client.put(b"k", b"a", ctx=b"")
         client.put(b"k", b"b", ctx=b"")
@@ -120,7 +120,7 @@ def test_a_pipeline_left_by_an_exception_sends_nothing(nodes: list[FakeNode]) ->
         assert client.get(b"k").values == []
 
 
-def test_a_scan_goes_from_page_to_page(nodes: list[FakeNode]) -> None:
+def test_scan_iterates_over_all_pages(nodes: list[FakeNode]) -> None:
     with Client(addresses(nodes)) as client:
         client.put_many([(b"a%02d" % number, b"v") for number in range(25)])
         client.put(b"b", b"v")
@@ -128,7 +128,7 @@ def test_a_scan_goes_from_page_to_page(nodes: list[FakeNode]) -> None:
         assert [entry.values for entry in client.scan("b", with_values=True)] == [[b"v"]]
 
 
-def test_what_a_node_tells_about_itself(nodes: list[FakeNode]) -> None:
+def test_hello_topology_and_stats(nodes: list[FakeNode]) -> None:
     with Client(addresses(nodes)) as client:
         assert client.hello()["v"] == 1
         assert client.topology()["hash"] == "mmh3_x64_128"
@@ -161,7 +161,7 @@ def test_wrong_types_and_unknown_options_are_refused_before_anything_is_sent(nod
     assert all(op in ("hello", "topology") for node in nodes for op, _ in node.frames)
 
 
-def test_one_bad_key_does_not_spoil_its_batch(nodes: list[FakeNode]) -> None:
+def test_one_invalid_key_does_not_fail_its_batch(nodes: list[FakeNode]) -> None:
     with Client(addresses(nodes)) as client:
         items = [(b"a", b"1"), (b"", b"2"), (bytes(2000), b"3"), (b"b", b"4")]
         good, empty, long, other = client.put_many(items, raise_on_error=False)
@@ -187,7 +187,7 @@ def test_reads_and_writes_go_on_when_a_node_stops(nodes: list[FakeNode]) -> None
         assert all(client.put(key, b"w").ctx for key in keys)
 
 
-def test_a_read_under_way_at_a_node_that_stops_is_answered_by_another(nodes: list[FakeNode]) -> None:
+def test_in_flight_read_fails_over_when_its_node_stops(nodes: list[FakeNode]) -> None:
     nodes[0].silent = True
     with Client(nodes[0].address, deadline_ms=10_000) as client:
         client._machine.links.follow(addresses(nodes))
@@ -197,7 +197,7 @@ def test_a_read_under_way_at_a_node_that_stops_is_answered_by_another(nodes: lis
         stopping.join()
 
 
-def test_a_write_under_way_at_a_node_that_stops_has_an_unknown_outcome() -> None:
+def test_in_flight_write_has_an_unknown_outcome_when_its_node_stops() -> None:
     with FakeNode(FakeStore()) as node, Client(node.address, routing="direct") as client:
         client.ping()
         node.silent = True
@@ -208,7 +208,7 @@ def test_a_write_under_way_at_a_node_that_stops_has_an_unknown_outcome() -> None
         stopping.join()
 
 
-def test_a_node_that_is_silent_runs_into_the_deadline() -> None:
+def test_request_to_an_unresponsive_node_times_out() -> None:
     with FakeNode(FakeStore()) as node, Client(node.address, deadline_ms=100) as client:
         node.silent = True
         start = time.monotonic()
@@ -217,7 +217,7 @@ def test_a_node_that_is_silent_runs_into_the_deadline() -> None:
         assert time.monotonic() - start < 3
 
 
-def test_no_node_at_all_is_a_definite_failure() -> None:
+def test_unreachable_cluster_is_a_definite_failure() -> None:
     with Client("tcp://127.0.0.1:1", deadline_ms=200) as client:
         with pytest.raises(Unreachable, match=r"none of tcp://127\.0\.0\.1:1 could be reached") as raised:
             client.put(b"k", b"v")
@@ -233,7 +233,7 @@ def test_a_node_that_comes_back_is_used_again() -> None:
             assert client.get(b"k").value == b"v"
 
 
-def test_a_node_that_shuts_down_sends_its_clients_elsewhere(nodes: list[FakeNode]) -> None:
+def test_client_fails_over_from_a_node_that_is_shutting_down(nodes: list[FakeNode]) -> None:
     nodes[0].refusal = ShuttingDown("the node is stopping; ask another one")
     with Client(addresses(nodes)) as client:
         assert all(isinstance(reply, PutReply) for reply in client.put_many((b"%d" % n, b"v") for n in range(100)))
@@ -256,7 +256,7 @@ def test_threads_may_each_have_a_client(nodes: list[FakeNode]) -> None:
         list(pool.map(work, range(4)))
 
 
-def test_a_closed_client_says_so(nodes: list[FakeNode]) -> None:
+def test_closed_client_raises(nodes: list[FakeNode]) -> None:
     client = Client(addresses(nodes))
     client.close()
     client.close()
@@ -267,7 +267,7 @@ def test_a_closed_client_says_so(nodes: list[FakeNode]) -> None:
 # --- the asyncio client ----------------------------------------------------------------------------------------
 
 
-def test_async_operations_of_one_turn_share_frames(run: Run, nodes: list[FakeNode]) -> None:
+def test_async_operations_of_one_loop_iteration_share_frames(run: Run, nodes: list[FakeNode]) -> None:
     async def work() -> None:
         async with AsyncClient(nodes[0].address, routing="direct") as client:
             await client.ping()
@@ -279,7 +279,7 @@ def test_async_operations_of_one_turn_share_frames(run: Run, nodes: list[FakeNod
     assert nodes[0].frames == [("ping", 1), ("mput", 100), ("mget", 100)]
 
 
-def test_full_frames_leave_while_the_turn_goes_on(run: Run, nodes: list[FakeNode]) -> None:
+def test_full_frames_are_sent_before_the_loop_iteration_ends(run: Run, nodes: list[FakeNode]) -> None:
     async def work() -> None:
         async with AsyncClient(nodes[0].address, routing="direct") as client:
             await client.ping()
@@ -306,7 +306,7 @@ def test_many_workers_each_get_their_own_answers(run: Run, nodes: list[FakeNode]
     assert all(node.store.writes == 2000 for node in nodes)
 
 
-def test_async_batches_scans_and_questions(run: Run, nodes: list[FakeNode]) -> None:
+def test_async_batches_scans_and_metadata_requests(run: Run, nodes: list[FakeNode]) -> None:
     async def work() -> None:
         async with AsyncClient.from_url("kvbus://" + nodes[0].address.removeprefix("tcp://")) as client:
             items = [(b"k%05d" % number, b"v") for number in range(9000)]
@@ -352,7 +352,7 @@ def test_async_failures_are_typed(run: Run) -> None:
     run(work())
 
 
-def test_a_cancelled_operation_harms_nobody(run: Run, nodes: list[FakeNode]) -> None:
+def test_cancelled_operation_does_not_affect_others(run: Run, nodes: list[FakeNode]) -> None:
     async def work() -> None:
         async with AsyncClient(addresses(nodes)) as client:
             cancelled, kept = client.put(b"a", b"1"), client.put(b"b", b"2")
@@ -364,7 +364,7 @@ def test_a_cancelled_operation_harms_nobody(run: Run, nodes: list[FakeNode]) -> 
     run(work())
 
 
-def test_closing_answers_who_still_waits(run: Run) -> None:
+def test_close_fails_in_flight_operations(run: Run) -> None:
     async def work() -> None:
         with FakeNode(FakeStore()) as node:
             client = AsyncClient(node.address)
@@ -379,8 +379,8 @@ def test_closing_answers_who_still_waits(run: Run) -> None:
     run(work())
 
 
-def test_an_idle_client_wakes_up_by_itself(run: Run, nodes: list[FakeNode]) -> None:
-    """ZeroMQ's descriptor is edge-triggered: a look too few, and a reply is never seen."""
+def test_idle_async_client_misses_no_reply(run: Run, nodes: list[FakeNode]) -> None:
+    """ZeroMQ's file descriptor is edge-triggered, so one missed poll would leave a reply unread forever."""
 
     async def work() -> None:
         async with AsyncClient(addresses(nodes)) as client:
@@ -393,7 +393,7 @@ def test_an_idle_client_wakes_up_by_itself(run: Run, nodes: list[FakeNode]) -> N
 
 
 @pytest.mark.parametrize("end", ["", "del client; gc.collect()"])
-def test_a_client_that_nobody_closed_does_not_hold_up_the_end_of_its_process(end: str) -> None:
+def test_unclosed_client_does_not_block_process_exit(end: str) -> None:
     lines = ["import gc", "from kvbus import Client", "client = Client('tcp://127.0.0.1:9', deadline_ms=50)"]
     lines += ["try: client.ping()", "except Exception: pass", end, "print('over')"]
     done = subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, timeout=30, check=True)

@@ -1,4 +1,4 @@
-"""What ``compose/`` describes runs, as far as that can be seen without containers."""
+"""Tests of the files in ``compose/``, as far as they can run without containers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ JOINS = "n4"
 
 @dataclass
 class Container:
-    """A node's service of ``compose.yaml``, without its container: its ports are this machine's, from ``port`` on."""
+    """A node service from ``compose.yaml``, run as a local process on the ports that start at ``port``."""
 
     settings: dict[str, str]
     port: int
@@ -59,7 +59,7 @@ class Container:
 
 @pytest.fixture
 def containers(tmp_path: Path) -> Iterator[list[Container]]:
-    """Give the three nodes, and the one that joins them, with empty data directories, not started."""
+    """Yield the three initial nodes and the joining node, unstarted and with empty data directories."""
     services = YAML(typ="safe").load(FOLDER / "compose.yaml")["services"]
     base = free_base_port(len(NODES) + 1)
 
@@ -72,7 +72,7 @@ def containers(tmp_path: Path) -> Iterator[list[Container]]:
         (tmp_path / name).mkdir()
         settings = {key: here(str(value), name) for key, value in services[name]["environment"].items()}
         settings["KVBUS_NODE__DATA_DIR"] = str(tmp_path / name)
-        # Nobody can look the services' names up here.
+        # Service names do not resolve outside Compose.
         settings |= {"KVBUS_NODE__HOST": "127.0.0.1"} if "KVBUS_NODE__HOST" in settings else {}
         settings["PATH"] = f"{Path(sys.executable).parent}:{os.defpath}"
         found.append(Container(settings, base + 10 * number, tmp_path / f"{name}.log"))
@@ -93,13 +93,13 @@ def _image_health_check() -> list[str]:
 
 
 def _health_check(container: Container) -> int:
-    """Run the image's health check where a proxy is named that does not answer; return its exit code."""
+    """Run the image's health check with an unreachable proxy configured, and return its exit code."""
     words = [word.replace(":7403", f":{container.port + 3}") for word in _image_health_check()]
     environ = {**container.settings, "http_proxy": f"http://127.0.0.1:{container.port + 4}"}
     return subprocess.run(words, env=environ, capture_output=True, check=False).returncode
 
 
-def test_the_entry_script_runs_a_cluster_which_the_health_check_asks_without_a_proxy_and_ends_it_cleanly(
+def test_entrypoint_runs_a_cluster_that_is_healthy_and_stops_cleanly(
     containers: list[Container],
 ) -> None:
     *first, joining = containers
@@ -121,7 +121,7 @@ def test_the_entry_script_runs_a_cluster_which_the_health_check_asks_without_a_p
     assert all('"event": "stopped"' in container.log.read_text("utf-8") for container in containers)
 
 
-def test_a_new_owner_costs_a_start_no_waiting_and_a_stop_ends_one_that_waits(containers: list[Container]) -> None:
+def test_chown_does_not_delay_start_and_sigterm_interrupts_a_delayed_start(containers: list[Container]) -> None:
     node = containers[0]
     node.start()
     node.wait_for('"event": "serving"')
@@ -132,7 +132,7 @@ def test_a_new_owner_costs_a_start_no_waiting_and_a_stop_ends_one_that_waits(con
     assert "waiting" not in node.wait_for('"event": "serving"')
     assert node.stop() == 0
 
-    # A copy's first start waits, up to a quarter of a minute.
+    # The first start from a copied data directory waits for up to 15 seconds.
     shutil.move(node.data_dir, f"{node.data_dir}-before")
     shutil.copytree(f"{node.data_dir}-before", node.data_dir)
     node.start()
@@ -143,17 +143,17 @@ def test_a_new_owner_costs_a_start_no_waiting_and_a_stop_ends_one_that_waits(con
 
 
 @pytest.mark.parametrize("name", ["compose.yaml", "keys.yaml"])
-def test_compose_files_keep_to_the_specification(name: str) -> None:
+def test_compose_files_match_the_schema(name: str) -> None:
     checker = str(Path(sys.executable).with_name("check-jsonschema"))
     command = [checker, "--builtin-schema", "vendor.compose-spec", str(FOLDER / name)]
     assert subprocess.run(command, check=False).returncode == 0
 
 
 def test_up_wait_has_a_health_check_to_wait_for() -> None:
-    # Some versions of Compose end "up --wait" with an error where a service disables its health check.
+    # Some versions of Compose fail "up --wait" if a service disables its health check.
     services = YAML(typ="safe").load(FOLDER / "compose.yaml")["services"]
     assert not [name for name, service in services.items() if service.get("healthcheck", {}).get("disable")]
-    # An image that Podman builds has none of its own.
+    # An image built by Podman has no health check of its own.
     assert all(services[name]["healthcheck"]["test"] == ["CMD", *_image_health_check()] for name in (*NODES, JOINS))
 
 
@@ -174,7 +174,7 @@ def test_the_image_is_built_once_and_selinux_lets_containers_read_the_checkout()
         (["cluster", "up", "--dir", "/my kv"], {}, ": cluster up --dir /my kv"),
     ],
 )
-def test_only_the_containers_own_node_has_its_data_directory(
+def test_data_directory_is_set_only_for_the_node_command(
     tmp_path: Path, arguments: list[str], given: dict[str, str], run: str
 ) -> None:
     (tmp_path / "kvbus").write_text('#!/bin/sh\necho "${KVBUS_NODE__DATA_DIR-}: $*"\n', encoding="utf-8")

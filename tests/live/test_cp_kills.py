@@ -1,4 +1,4 @@
-"""CP keyspaces on real processes: leaders killed and paused under load, all nodes killed at once, a rolling restart."""
+"""CP keyspaces on real processes: leaders killed and paused under load, a full crash and a rolling restart."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def clients_at_work(work: Callable[[int, Event], None]) -> Iterator[None]:
 
 
 def busiest_leader(cluster: TemporaryCluster) -> str:
-    """Return the node that leads the most partitions, by the word of the nodes themselves."""
+    """Return the node that reports leading the most partitions."""
     led = dict[str, int]()
     for name in cluster.nodes:
         with cluster.client(name, deadline_ms=10_000) as client:
@@ -48,7 +48,7 @@ def busiest_leader(cluster: TemporaryCluster) -> str:
 
 
 def wait_for_leaders(cluster: TemporaryCluster, patience: float) -> float:
-    """Wait until every node is ready and knows a leader of each partition; return how long that took."""
+    """Wait until every node knows a leader for each partition, and return the elapsed seconds."""
     begun = monotonic()
     while True:
         told = [readiness(node.http).get("partitions_without_leader") for node in cluster.nodes.values()]
@@ -59,7 +59,7 @@ def wait_for_leaders(cluster: TemporaryCluster, patience: float) -> float:
 
 
 def disturb(cluster: TemporaryCluster) -> int:
-    """Kill and pause whoever leads, in turn; return how often."""
+    """Alternately kill and pause the busiest leader, and return the number of rounds."""
     end, rounds = monotonic() + CHAOS_SECONDS, 0
     while monotonic() < end:
         victim = cluster.nodes[busiest_leader(cluster)]
@@ -77,7 +77,7 @@ def disturb(cluster: TemporaryCluster) -> int:
 
 
 @pytest.mark.long
-def test_a_history_stays_linearizable_while_leaders_die_and_no_acknowledged_write_is_lost(tmp_path: Path) -> None:
+def test_leader_failures_keep_the_history_linearizable_and_lose_no_write(tmp_path: Path) -> None:
     recorder, kept = Recorder(), list[bytes]()
     with TemporaryCluster(3, {"default": {"mode": "cp"}}) as cluster:
 
@@ -128,7 +128,7 @@ def test_a_history_stays_linearizable_while_leaders_die_and_no_acknowledged_writ
 
 
 @pytest.mark.long
-def test_a_rolling_restart_costs_no_operation() -> None:
+def test_rolling_restart_fails_no_operation() -> None:
     failed, seconds = list[str](), list[float]()
     with TemporaryCluster(3, {"default": {"mode": "cp"}}) as cluster:
         wait_for_leaders(cluster, 10)

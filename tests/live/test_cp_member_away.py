@@ -1,4 +1,4 @@
-"""CP keyspaces while one of three members is away and large values are written: what it misses holds nobody up."""
+"""CP keyspaces under large writes while one of three members is down. Its backlog must not stall the others."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATIENCE_SECONDS = 60.0
 
 
 class Writer:
-    """Overwrites keys of its own with values of 10 KB; ``written`` is what was acknowledged last."""
+    """Overwrites its own keys with 10 KB values. ``written`` holds the last acknowledged values."""
 
     def __init__(self, nodes: PlacedNodes, number: int) -> None:
         self.written: dict[bytes, bytes] = {}
@@ -53,7 +53,7 @@ class Writer:
 
 
 def memory_bytes(nodes: PlacedNodes) -> int:
-    """Return what the largest node holds of its own memory, with its worker."""
+    """Return the highest anonymous memory use of any node, including its worker."""
     found = [0]
     for node in nodes.nodes.values():
         if node.pid and node.is_running():
@@ -64,7 +64,7 @@ def memory_bytes(nodes: PlacedNodes) -> int:
 
 
 def wait_for_leaders(nodes: PlacedNodes) -> None:
-    """Wait until each node knows a leader of every partition and counts in all of them."""
+    """Wait until each node knows a leader for every partition and is no longer a learner in any."""
     give_up = monotonic() + PATIENCE_SECONDS
     while True:
         told = [readiness(node.http) for node in nodes.nodes.values()]
@@ -76,7 +76,7 @@ def wait_for_leaders(nodes: PlacedNodes) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_a_member_that_is_away_costs_the_others_neither_time_nor_memory_and_catches_up(tmp_path: Path) -> None:
+def test_down_member_causes_no_stall_or_memory_growth_and_catches_up(tmp_path: Path) -> None:
     with placed_nodes(tmp_path, 3, SETTINGS) as nodes:
         nodes.start({"n1": (), "n2": (), "n3": ()})
         wait_for_leaders(nodes)

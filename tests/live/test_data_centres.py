@@ -1,4 +1,4 @@
-"""Real processes in several data centres: one is cut off, and the cluster grows."""
+"""Real processes in several data centres: one data centre is isolated, and a node is added."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.kvbus(
 )
 
 
-def test_with_a_third_vote_each_data_centre_goes_on_and_new_nodes_share_the_data(kvbus_cluster: Cluster) -> None:
+def test_cluster_with_a_witness_survives_a_data_centre_partition_and_grows(kvbus_cluster: Cluster) -> None:
     east, accounts = kvbus_cluster.client("n1"), kvbus_cluster.client("n1", keyspace="accounts")
     west, cut_off = kvbus_cluster.client("n2"), kvbus_cluster.client("n2", keyspace="accounts")
     accounts.put(b"alice", b"90")

@@ -1,6 +1,6 @@
-"""The commands of docs/DEPLOYING.md, as they are written, beside machines in network namespaces of their own.
+"""Run the commands of docs/DEPLOYING.md verbatim against machines simulated by network namespaces.
 
-``tests/live/machines`` stands in for what a namespace lacks: ssh, systemd, and a package index.
+``tests/live/machines`` provides fakes for ssh, systemd and a package index.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ if restart a; then exit 1; fi
 ssh a 'mv /etc/away /etc/kvbus/cluster.key'
 restart a
 """
-# Starts are counted, at least by one in 15 s since 2025. A machine that replaces one with a later count is refused, as
-# both might give the same version numbers; this page starts c more often.
+# A node's incarnation grows with each start and is at least the number of 15 s periods since 2025. A replacement with a
+# lower incarnation is refused, because both machines might issue the same version numbers. The page restarts c more
+# often than every 15 s, so the script waits for the clock to catch up.
 _LOST = """
 ssh c 'kill -9 $(cat /etc/kvbus.pid)'
 last=$(ssh c 'grep -o "incarnation\\": [0-9]*" /etc/kvbus.log' | tail -n 1 | grep -o '[0-9]*$')
@@ -44,14 +45,14 @@ kvbus status -o json
 
 
 def commands(section: str) -> str:
-    """Return what a section has one type, without the prompts."""
+    """Return the console commands of a section, without the prompts."""
     blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
     return re.sub(r"^\$ ", "", "".join(blocks), flags=re.MULTILINE)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_the_commands_take_three_machines_from_nothing_through_upgrades_and_a_loss(tmp_path: Path) -> None:
+def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path) -> None:
     need_promtool()
     try:
         check_machine()
@@ -59,7 +60,7 @@ def test_the_commands_take_three_machines_from_nothing_through_upgrades_and_a_lo
         pytest.skip(str(error))
     page = (CHECKOUT / "docs" / "DEPLOYING.md").read_text(encoding="utf-8")
     before, after = page.split("## Replacing a machine\n")
-    # An operator's own machine may have a proxy for the Internet.
+    # An operator's machine may have an Internet proxy configured.
     start = "set -euxo pipefail\nexport http_proxy=http://127.0.0.1:9\n"
     script = f"{start}{commands(before)}{_CANNOT_START}{_LOST}{commands(after)}{_SEEN}"
     (tmp_path / "page.sh").write_text(script, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Links of live transports that libzmq alone would not make again: names that hang or move, and protocol errors."""
+"""Peer reconnection in cases that libzmq does not handle: hanging lookups, changed addresses and protocol errors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BACK_SECONDS = 10.0
 
 
 class Hosts:
-    """A name server. A name without addresses is never answered for, as long as the test lasts."""
+    """A fake DNS resolver. Lookups of unknown names hang until the test ends."""
 
     def __init__(self) -> None:
         self.addresses: dict[str, list[str]] = {}
@@ -37,7 +37,7 @@ class Hosts:
 
 
 class Node:
-    """A transport that is driven by hand, and what it was told."""
+    """A manually driven transport and the events that it has received."""
 
     def __init__(self, topology: Topology, name: str, listen: Addresses, resolve: Resolve = resolve) -> None:
         self.up: dict[str, bool] = {}
@@ -47,7 +47,7 @@ class Node:
         self.transport = open_transport(topology, NAMES.index(name), Metrics(), listen=listen, resolve=resolve)
 
     def turn(self) -> None:
-        """Take what arrived."""
+        """Process the pending events."""
         tick = Tick(monotonic(), 0)
         self.transport.watch(tick.now)
         self.gossip += self.transport.gossip()
@@ -64,7 +64,7 @@ Nodes = dict[str, Node]
 
 @pytest.fixture
 def nodes() -> Iterator[Nodes]:
-    """Hold the nodes of a test, which are closed after it."""
+    """Yield a dictionary for the test's nodes, and close them afterwards."""
     made: Nodes = {}
     try:
         yield made
@@ -83,7 +83,7 @@ def until(nodes: Nodes, condition: Callable[[], bool], seconds: float = BACK_SEC
 
 
 def is_whole(nodes: Nodes) -> bool:
-    """Say whether all links are up and gossip goes every way."""
+    """Return whether all links are up and gossip flows in every direction."""
     others = {name: [other for other in nodes if other != name] for name in nodes}
     for name, node in nodes.items():
         for other in others[name]:
@@ -106,7 +106,7 @@ def listening_at(member: Member, host: str) -> Addresses:
 
 
 def named(topology: Topology) -> Topology:
-    """Return the topology with host names that are the members'."""
+    """Return the topology with host names derived from the member names."""
     members = [
         replace(
             member,
@@ -117,10 +117,10 @@ def named(topology: Topology) -> Topology:
     return Topology.first(members=members, partitions=4, replicas=3)
 
 
-def test_a_dead_node_whose_name_hangs_holds_nobody_up_and_is_found_under_its_new_address(nodes: Nodes) -> None:
+def test_hanging_lookup_blocks_no_link_and_the_new_address_is_found(nodes: Nodes) -> None:
     topology = named(loopback_topology(NAMES))
     hosts = Hosts()
-    # Nobody listens at the first address of n2.
+    # Nothing listens on n2's first address.
     hosts.addresses = {"n1.test": ["127.0.0.1"], "n2.test": ["127.0.0.9", "127.0.0.1"], "n3.test": ["127.0.0.1"]}
     try:
         for member in topology.members:
@@ -143,7 +143,7 @@ def test_a_dead_node_whose_name_hangs_holds_nobody_up_and_is_found_under_its_new
         hosts.end.set()
 
 
-def test_a_node_that_comes_back_under_a_new_address_is_linked_both_ways_at_once(nodes: Nodes) -> None:
+def test_node_with_a_new_address_reconnects_promptly_in_both_directions(nodes: Nodes) -> None:
     topology = named(loopback_topology(NAMES))
     hosts = Hosts()
     hosts.addresses = {f"{name}.test": ["127.0.0.1"] for name in NAMES}
@@ -174,11 +174,11 @@ def test_a_link_comes_back_when_swapped_ports_are_corrected(nodes: Nodes) -> Non
     until(nodes, lambda: is_whole(nodes))
 
 
-def test_a_node_that_took_over_another_ones_address_is_not_taken_for_it(nodes: Nodes) -> None:
+def test_node_at_another_members_address_is_not_mistaken_for_it(nodes: Nodes) -> None:
     topology = named(loopback_topology(NAMES))
     hosts = Hosts()
     hosts.addresses = {f"{name}.test": ["127.0.0.1"] for name in NAMES}
-    # n1 looks for n2 where n3 is.
+    # n1 has n3's address configured for n2.
     lost = replace(topology.members[1], peer=topology.members[2].peer, gossip=topology.members[2].gossip)
     members = [topology.members[0], lost, topology.members[2]]
     misled = Topology.first(members=members, partitions=4, replicas=3)

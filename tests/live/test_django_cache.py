@@ -1,4 +1,4 @@
-"""The documented behaviour of a Django cache, by the backend for it."""
+"""The Django cache backend implements the behaviour that Django documents."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def cache(unharmed_cluster: LocalCluster) -> KvbusCache:
     return cache
 
 
-def test_values_come_back_as_they_were(cache: KvbusCache) -> None:
+def test_values_round_trip(cache: KvbusCache) -> None:
     for value in (7, "text", b"bytes", None, True, {"a": [1.5, ("b",)]}):
         cache.set("key", value)
         assert cache.get("key", "default") == value
@@ -30,7 +30,7 @@ def test_values_come_back_as_they_were(cache: KvbusCache) -> None:
     assert cache.get("key", "default") == "default"
 
 
-def test_a_value_lives_for_its_timeout(cache: KvbusCache) -> None:
+def test_value_expires_after_its_timeout(cache: KvbusCache) -> None:
     cache.set_many({"brief": 1, "touched": 1, "kept": 1}, timeout=0.3)
     cache.set("for-ever", 1, timeout=None)
     assert cache.touch("touched", 60)
@@ -41,7 +41,7 @@ def test_a_value_lives_for_its_timeout(cache: KvbusCache) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1])
-def test_without_any_time_a_value_is_not_kept(cache: KvbusCache, timeout: int) -> None:
+def test_non_positive_timeout_removes_the_value(cache: KvbusCache, timeout: int) -> None:
     assert cache.add("key", 1, timeout)
     cache.set("key", 1)
     cache.set("key", 2, timeout)
@@ -54,14 +54,14 @@ def test_without_any_time_a_value_is_not_kept(cache: KvbusCache, timeout: int) -
     assert "key" not in cache
 
 
-def test_add_leaves_what_is_there(cache: KvbusCache) -> None:
+def test_add_keeps_an_existing_value(cache: KvbusCache) -> None:
     assert cache.add("key", "first")
     assert not cache.add("key", "second")
     assert cache.get("key") == "first"
     assert cache.get_or_set("key", "third") == "first"
 
 
-def test_numbers_are_counted_and_keep_their_time(cache: KvbusCache) -> None:
+def test_incr_and_decr_keep_the_ttl(cache: KvbusCache) -> None:
     cache.set("visits", 40, timeout=0.3)
     assert cache.incr("visits", 3) == 43
     assert cache.decr("visits") == 42
@@ -70,7 +70,7 @@ def test_numbers_are_counted_and_keep_their_time(cache: KvbusCache) -> None:
         cache.incr("visits")
 
 
-def test_versions_and_prefixes_are_apart_and_cleared_together(
+def test_versions_and_prefixes_are_isolated_but_cleared_together(
     cache: KvbusCache, unharmed_cluster: LocalCluster
 ) -> None:
     other = KvbusCache(",".join(unharmed_cluster.addresses), {"KEY_PREFIX": "other", "VERSION": 2})
@@ -87,7 +87,7 @@ def test_versions_and_prefixes_are_apart_and_cleared_together(
     assert (cache.get("key", version=2), other.get("key")) == (None, None)
 
 
-def test_a_value_that_is_too_large_leaves_no_old_one(cache: KvbusCache) -> None:
+def test_oversized_value_removes_the_old_value(cache: KvbusCache) -> None:
     cache.set("page", "old")
     with pytest.raises(TooLarge, match="value_bytes"):
         cache.set("page", "x" * 20_000)
@@ -96,5 +96,5 @@ def test_a_value_that_is_too_large_leaves_no_old_one(cache: KvbusCache) -> None:
 
 
 def test_threads_share_a_client(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
-    # Django makes a backend for each thread, and its development server a thread for each request.
+    # Django creates a backend per thread, and its development server creates a thread per request.
     assert KvbusCache(unharmed_cluster.addresses, {})._values._client is cache._values._client

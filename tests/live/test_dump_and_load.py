@@ -1,4 +1,4 @@
-"""``kvbus load`` and ``kvbus dump``: from files to values that clients read, and back."""
+"""Importing and exporting data with ``kvbus load`` and ``kvbus dump``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def values_of(cluster: LocalCluster, prefix: str) -> dict[str, list[str]]:
     return dict(zip(listing["keys"], listing["values"], strict=True))
 
 
-def test_a_mended_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_corrected_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "pairs.jsonl"
     file.write_text('{"key": "again-a", "value": "1"}\n{"key": "again-b", "value": "2",}\n')
     told = as_json(unharmed_cluster, "load", str(file), code=1)
@@ -47,21 +47,21 @@ def test_a_mended_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_p
         assert values_of(unharmed_cluster, "again-") == {"again-a": ["1"], "again-b": ["2"]}
 
 
-def test_of_a_key_that_stands_there_twice_the_last_value_counts(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_last_value_of_a_duplicate_key_wins(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     file.write_text("key,value\n" + "".join(f"twice-{n % 10},{n}\n" for n in range(50)))
     assert as_json(unharmed_cluster, "load", str(file))["loaded"] == 50
     assert values_of(unharmed_cluster, "twice-") == {f"twice-{n}": [f"{n + 40}"] for n in range(10)}
 
 
-def test_a_records_time_to_live_counts(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_load_applies_record_ttls(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "ttl.jsonl"
     file.write_text('{"key": "life-1", "value": "x", "ttl_ms": 1}\n{"key": "life-2", "value": "x"}\n')
     assert as_json(unharmed_cluster, "load", str(file))["loaded"] == 2
     assert values_of(unharmed_cluster, "life-") == {"life-2": ["x"]}
 
 
-def test_siblings_come_back_as_siblings(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_load_restores_siblings(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "siblings.jsonl"
     file.write_text('{"key": "both", "siblings": [{"value": "apple"}, {"value": "pear"}]}\n')
     for _ in range(2):
@@ -69,7 +69,7 @@ def test_siblings_come_back_as_siblings(unharmed_cluster: LocalCluster, tmp_path
         assert sorted(as_json(unharmed_cluster, "get", "both")["values"]) == ["apple", "pear"]
 
 
-def test_a_file_that_is_none_of_records_is_named(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_file_in_an_unknown_format_is_reported(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "notes.txt"
     file.write_text("hello\n")
     error = as_json(unharmed_cluster, "load", str(file), code=1)["error"]
@@ -97,7 +97,7 @@ ODD = """
 def dumped(cluster: LocalCluster, keyspace: str) -> list[Any]:
     done = run_kvbus("dump", "--dir", str(cluster.folder), "--ks", keyspace)
     assert done.returncode == 0, done.stderr
-    # What is left of a life differs from one dump to the next.
+    # The remaining TTL differs between dumps.
     lines = done.stdout.split("\n")[:-1]
     return sorted((json.loads(re.sub(r'("ttl_ms": )[0-9]+', r"\1 500000", line)) for line in lines), key=repr)
 
@@ -137,15 +137,13 @@ def everything_comes_back(cluster: LocalCluster, folder: Path) -> None:
     assert as_json(cluster, "load", str(folder / "other.jsonl"), code=1)["error"]["code"] == "unknown_keyspace"
 
 
-def test_a_file_without_records_is_told_as_that(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_file_without_records_is_reported(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     (file := tmp_path / "empty.csv").write_text("key,value\n")
     done = run_kvbus("load", str(file), "--dir", str(unharmed_cluster.folder))
     assert (done.returncode, done.stderr) == (0, "kvbus: the file holds no records\n")
 
 
-def test_a_word_that_begins_no_key_is_told_from_an_empty_keyspace(
-    unharmed_cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_prefix_without_matches_is_reported_with_a_hint(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file, where = tmp_path / "old.jsonl", ("--dir", str(unharmed_cluster.folder))
     file.write_text("old")
     done = run_kvbus("dump", "kv.jsonl", "--output", str(file), *where)
@@ -158,7 +156,7 @@ def test_a_word_that_begins_no_key_is_told_from_an_empty_keyspace(
     assert "no key of default begins with 'ca*'; there are no wildcards" in done.stderr
 
 
-def test_a_terminal_shows_how_far_it_is(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_progress_is_shown_on_a_terminal(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "pairs.jsonl"
     file.write_text("".join(f'{{"key": "shown-{n}", "value": ""}}\n' for n in range(5000)))
     for command, doing in ((["load", str(file)], b"loading"), (["dump", "shown-", "--output", str(file)], b"dumping")):
@@ -176,7 +174,7 @@ def test_a_terminal_shows_how_far_it_is(unharmed_cluster: LocalCluster, tmp_path
     assert len(file.read_text().splitlines()) == 5000
 
 
-def test_a_dump_takes_its_files_name_only_once_it_is_whole(tmp_path: Path) -> None:
+def test_dump_replaces_its_output_file_only_when_complete(tmp_path: Path) -> None:
     file = tmp_path / "dump.jsonl"
     file.write_text("old")
     with pytest.raises(ZeroDivisionError), written(file) as target:
@@ -199,7 +197,7 @@ def test_a_dumps_output_may_be_compressed_or_standard_output(
 
 
 class InterruptedInput(RawIOBase):
-    """Lines, and then Ctrl-C."""
+    """An input stream that raises KeyboardInterrupt after its content."""
 
     def __init__(self, content: bytes) -> None:
         self._content = BytesIO(content)
@@ -213,7 +211,7 @@ class InterruptedInput(RawIOBase):
         raise KeyboardInterrupt
 
 
-def test_a_load_that_is_interrupted_says_how_far_it_came(
+def test_interrupted_load_reports_its_progress(
     unharmed_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lines = b"".join(b'{"key": "cut-%d", "value": ""}\n' % n for n in range(5000))

@@ -1,4 +1,4 @@
-"""Data directories that are emptied one after the other, as an orchestrator replaces nodes: by /readyz alone."""
+"""Data directories are wiped one at a time, as by an orchestrator that waits only for /readyz."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.live.placed_nodes import PlacedNodes, placed_nodes
 KEYS = 10_000
 SPACES = ("default", "shop")
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.shop]\nmode = "cp"\n'
-# The others take no new directory of a node that was started less than a quarter minute ago.
+# Peers reject a new data directory for a node that started less than 15 seconds ago.
 BETWEEN_STARTS_SECONDS, PATIENCE_SECONDS = 16.0, 60.0
 
 
@@ -28,7 +28,7 @@ def wait_until_ready(nodes: PlacedNodes, name: str) -> None:
 
 
 @pytest.mark.slow
-def test_three_directories_emptied_in_turn_lose_nothing_where_each_is_ready_before_the_next(tmp_path: Path) -> None:
+def test_wiping_each_node_after_the_previous_is_ready_loses_no_data(tmp_path: Path) -> None:
     values = {b"%05d" % number: b"%05d" % number * 20 for number in range(KEYS)}
     with placed_nodes(tmp_path, 3, SETTINGS) as nodes:
         nodes.start({"n1": (), "n2": (), "n3": ()})

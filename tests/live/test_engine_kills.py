@@ -1,4 +1,4 @@
-"""An engine's process dies by SIGKILL in the middle of flushes and compactions; nothing acknowledged is gone."""
+"""An engine loses no acknowledged write when its process is killed during flushes and compactions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _GONE_SECONDS = 20.0
 
 @contextmanager
 def writing(folder: Path, output: Path) -> Iterator[EngineProcess]:
-    """Run a writer, of which nothing is left afterwards."""
+    """Run a writer process, and kill it and its worker afterwards."""
     process = EngineProcess(folder, output)
     try:
         yield process
@@ -31,7 +31,7 @@ def writing(folder: Path, output: Path) -> Iterator[EngineProcess]:
 
 
 def is_alive(pid: int) -> bool:
-    """Say whether a process runs; one that nobody has collected yet does not."""
+    """Return whether the process is running. A zombie does not count."""
     try:
         return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
     except OSError:
@@ -39,7 +39,7 @@ def is_alive(pid: int) -> bool:
 
 
 def _one_life(folder: Path, output: Path, random: Random) -> Line:
-    """Start a writer and kill it at a random moment, now and then while it still recovers."""
+    """Start a writer and kill it at a random moment, sometimes during recovery."""
     with writing(folder, output) as process:
         if random.random() < 0.8:
             process.wait_until_written(random.randrange(_MOST_FLUSHES))
@@ -68,17 +68,17 @@ def _run_rounds(tmp_path: Path, rounds: int) -> None:
 
 
 @pytest.mark.slow
-def test_acknowledged_numbers_survive_twenty_kills(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_twenty_kills(tmp_path: Path) -> None:
     _run_rounds(tmp_path, 20)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_acknowledged_numbers_survive_two_hundred_kills(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_two_hundred_kills(tmp_path: Path) -> None:
     _run_rounds(tmp_path, 200)
 
 
-def test_flushes_go_on_after_the_worker_was_killed(tmp_path: Path) -> None:
+def test_flushes_continue_after_the_worker_is_killed(tmp_path: Path) -> None:
     with writing(tmp_path / "data", tmp_path / "output") as process:
         for _ in range(5):
             process.wait_until_written(process.line().flushes + 3)

@@ -1,4 +1,4 @@
-"""A real process writes, is killed at random moments, and nothing that it acknowledged is gone."""
+"""A writer process that is killed at random moments loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ while True:
 
 
 def _acknowledged(output: bytes) -> int:
-    """Return the newest number in ``output``; a line that the kill cut short does not count."""
+    """Return the number on the last complete line of ``output``."""
     lines = output[: output.rfind(b"\n") + 1].split()
     return int(lines[-1]) if lines else 0
 

@@ -1,6 +1,6 @@
-"""The file system goes down under an engine that writes, as in a power cut: what was synced is there afterwards.
+"""Simulated power failures: fsynced data survives a file system shutdown under a writing engine.
 
-ext4's shutdown without a flush of its journal loses whatever was not synced, files' names included.
+Shutting ext4 down without a journal flush loses everything that was not fsynced, including directory entries.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _MOST_FLUSHES = 12
 _EXIT_SECONDS = 10.0
 _GONE_SECONDS = 10.0
 
-# Somebody's test run that is killed while an image is mounted and an engine writes to it.
+# This script simulates a test run that is killed while an engine writes to a mounted image.
 _OWNER = """
 import json, sys
 from pathlib import Path
@@ -53,12 +53,12 @@ sys.stdin.read()
 
 @pytest.fixture(autouse=True, scope="module")
 def machine() -> None:
-    """Skip where no image can be mounted, with the reason."""
+    """Skip the module if no image can be mounted."""
     need_images()
 
 
 def shut_down(folder: Path) -> None:
-    """Stop the ext4 file system of ``folder`` at once: it writes nothing any more."""
+    """Shut down the ext4 file system of ``folder`` immediately, so that it writes nothing more."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.ioctl(descriptor, _SHUTDOWN, _WITHOUT_JOURNAL_FLUSH)
@@ -67,13 +67,13 @@ def shut_down(folder: Path) -> None:
 
 
 def loop_devices(image: Path) -> list[str]:
-    """Return the loop devices behind which ``image`` is."""
+    """Return the loop devices that are backed by ``image``."""
     backing = Path("/sys/block").glob("loop*/loop/backing_file")
     return [str(file) for file in backing if file.read_text(encoding="utf-8").strip() == str(image)]
 
 
 def _one_life(mounts: PrivateMounts, mounted: Path, output: Path, random: Random) -> Line:
-    """Run a writer on the mounted image until the file system goes down under it; return its last line."""
+    """Run a writer on the mounted image, shut the file system down and return the writer's last line."""
     process = EngineProcess(mounted / "data", output, mounts.within)
     try:
         process.wait_until_written(random.randrange(_MOST_FLUSHES))
@@ -113,18 +113,18 @@ def _run_rounds(place: Path, rounds: int) -> None:
 
 
 @pytest.mark.slow
-def test_acknowledged_numbers_survive_five_shutdowns_of_the_file_system(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_five_file_system_shutdowns(tmp_path: Path) -> None:
     _run_rounds(tmp_path, 5)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_acknowledged_numbers_survive_a_hundred_shutdowns_of_the_file_system(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_hundred_file_system_shutdowns(tmp_path: Path) -> None:
     _run_rounds(tmp_path, 100)
 
 
-def test_what_was_not_synced_is_lost_in_a_shutdown(tmp_path: Path) -> None:
-    """The fault is real: otherwise the tests above would prove nothing."""
+def test_shutdown_loses_unsynced_data(tmp_path: Path) -> None:
+    """The other tests prove nothing unless the shutdown really loses data."""
     mounted = tmp_path / "mounted"
     mounted.mkdir()
     make_image(tmp_path / "image", 16 << 20)

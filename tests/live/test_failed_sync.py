@@ -1,6 +1,6 @@
-"""A sync that fails ends the node at once: the kernel may have dropped the pages, and a second one would succeed.
+"""A failed fsync stops the node, because the kernel may have dropped the pages and a retry would falsely succeed.
 
-strace lets a system call on a chosen file fail.
+The tests use strace to inject errors into system calls on a chosen file.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _SYNC = re.compile(rf"({'|'.join(_SYNCS)})\(\d+")
 
 @pytest.fixture(autouse=True, scope="module")
 def machine() -> None:
-    """Skip where system calls cannot be made to fail, with the reason."""
+    """Skip the module if system call errors cannot be injected."""
     need_tools("strace", "setpriv")
 
 
 def failing(trace: Path, call: str, path: Path, when: int, error: str) -> list[str]:
-    """Return the words behind which ``call`` on ``path`` fails once, the ``when``-th time, with ``error``.
+    """Return a command prefix that makes the ``when``-th ``call`` on ``path`` fail with ``error``.
 
-    All syncs of that file are written to ``trace``.
+    All syncs of that file are logged to ``trace``.
     """
     return [
         *(*DIE_WITH_PARENT, "strace", "--daemonize", "--follow-forks", "--quiet=all", f"--trace={','.join(_SYNCS)}"),
@@ -43,7 +43,7 @@ def failing(trace: Path, call: str, path: Path, when: int, error: str) -> list[s
 
 
 def write_until(client: Client, done: Callable[[int], bool], least_bytes: int = 0) -> dict[bytes, bytes]:
-    """Write fresh keys until ``done``, which is told how many of a batch failed; return what was acknowledged."""
+    """Write batches of new keys until ``done(error_count)`` is true, and return the acknowledged items."""
     acknowledged: dict[bytes, bytes] = {}
     give_up = monotonic() + _FILL_SECONDS
     number = errors = 0
@@ -62,14 +62,14 @@ def write_until(client: Client, done: Callable[[int], bool], least_bytes: int = 
 
 
 def syncs_from_the_failed_one_on(trace: Path) -> list[str]:
-    """Return what strace told of the file, from the sync that failed on."""
+    """Return strace's lines for the failed sync and all later syncs of the file."""
     syncs = [line for line in trace.read_text(encoding="utf-8").splitlines() if _SYNC.search(line)]
     failed = next(index for index, line in enumerate(syncs) if "INJECTED" in line)
     return syncs[failed:]
 
 
 def assert_holds(nodes: PlacedNodes, acknowledged: dict[bytes, bytes]) -> None:
-    """Start the node again, without the fault, and see that nothing acknowledged is gone."""
+    """Restart the node without the fault and assert that no acknowledged write is lost."""
     nodes.start({"n1": DIE_WITH_PARENT})
     with nodes.client("n1") as client:
         for (key, value), reply in zip(acknowledged.items(), client.get_many(acknowledged), strict=True):
@@ -88,11 +88,12 @@ def assert_holds(nodes: PlacedNodes, acknowledged: dict[bytes, bytes]) -> None:
         pytest.param("fsync", "", 7, "EIO", id="folder"),
     ],
 )
-def test_a_failed_sync_ends_the_node_and_nothing_acknowledged_is_gone(
+def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
     call: str, file: str, when: int, error: str, tmp_path: Path
 ) -> None:
     trace = tmp_path / "trace"
-    # Only a commit of 64 KiB has the disk begin before its sync, and a small budget's segment holds two of these.
+    # Only commits of at least 64 KiB start writeback before their fsync. With the small memory budget, a log segment
+    # would hold only two of them.
     settings, least_bytes = ("", 1400) if call == "sync_file_range" else (_SETTINGS, 0)
     with placed_nodes(tmp_path / "cluster", 1, settings) as nodes:
         nodes.start({"n1": failing(trace, call, nodes.data("n1") / file, when, error)})
@@ -112,9 +113,7 @@ def test_a_failed_sync_ends_the_node_and_nothing_acknowledged_is_gone(
         pytest.param("manifest-00000001", 2, id="manifest", marks=pytest.mark.slow),
     ],
 )
-def test_no_space_at_a_flushs_sync_fails_the_flush_and_the_next_one_does_it(
-    file: str, when: int, tmp_path: Path
-) -> None:
+def test_flush_is_retried_after_enospc_on_fsync(file: str, when: int, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
     with placed_nodes(tmp_path / "cluster", 1, _SETTINGS) as nodes:
         nodes.start({"n1": failing(trace, "fdatasync", nodes.data("n1") / file, when, "ENOSPC")})

@@ -1,4 +1,4 @@
-"""Clusters broken on purpose through the command line: who still answers, what is told, and that a heal fixes it."""
+"""Fault injection through the CLI: availability during each fault, its reporting, and recovery after a heal."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.wire_socket import WireSocket, code_of
 
 Json = dict[str, Any]
-# Nodes notice within two seconds; a machine that is busy with something else takes its time.
+# Nodes detect a fault within two seconds, but a busy machine can take much longer.
 PATIENCE_SECONDS = 30.0
 
 
 @pytest.fixture
 def breakable(cluster: LocalCluster) -> Iterator[LocalCluster]:
-    """Give the shared cluster, and fix it afterwards, whatever the test left."""
+    """Yield the shared cluster, and remove all faults afterwards."""
     yield cluster
     for name in cluster.names:
         cluster.node(name).resume()
@@ -30,7 +30,7 @@ def breakable(cluster: LocalCluster) -> Iterator[LocalCluster]:
 
 
 def run(cluster: LocalCluster, *arguments: str, code: int = 0) -> str:
-    """Run a command; return what it printed on both streams."""
+    """Run a command and return its standard output and standard error."""
     done = run_kvbus(*arguments, "--dir", str(cluster.folder))
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -60,9 +60,10 @@ def wait_for(cluster: LocalCluster, name: str, down: set[str]) -> None:
 
 
 def least_seconds(wire: WireSocket, **fields: object) -> float:
-    """Return the least time of requests, one after the other: a busy machine makes some slow, and hardly ever all.
+    """Return the minimum latency of sequential requests, since a busy machine rarely slows all of them.
 
-    The first does not count: it may come just before a look at all sockets, and each later one comes behind the last.
+    The first request is ignored because it may arrive just before a poll of all sockets. Each later request arrives
+    just after one.
     """
     times: list[float] = []
     for _ in range(20):
@@ -72,7 +73,7 @@ def least_seconds(wire: WireSocket, **fields: object) -> float:
     return min(times[1:])
 
 
-def test_both_sides_of_a_partition_answer_and_the_lone_one_says_degraded(breakable: LocalCluster) -> None:
+def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(breakable: LocalCluster) -> None:
     told = as_json(breakable, "partition", "n1 | n2,n3")
     assert told["ways"] == [["n1", "n2"], ["n1", "n3"], ["n2", "n1"], ["n3", "n1"]]
     assert (told["kept_by"], told["failed"]) == (["n1", "n2", "n3"], [])
@@ -95,7 +96,7 @@ def test_both_sides_of_a_partition_answer_and_the_lone_one_says_degraded(breakab
         assert sorted(found) == [b"A", b"B"]
 
 
-def test_status_names_what_is_broken_so_that_nobody_forgets_to_heal(breakable: LocalCluster) -> None:
+def test_status_lists_injected_faults(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 | n2,n3")
     run(breakable, "fault", "delay", "n2 -> n3", "--ms", "5", "--jitter-ms", "3")
     assert as_json(breakable, "status")["faults"] == ["partition: n1 | n2,n3", "delay 5 ms + 0 to 3: n2 -> n3"]
@@ -108,7 +109,7 @@ def test_status_names_what_is_broken_so_that_nobody_forgets_to_heal(breakable: L
     assert run(breakable, "fault", "list") == "nothing is broken on purpose\n"
 
 
-def test_a_cut_off_node_is_down_whichever_node_is_asked(breakable: LocalCluster) -> None:
+def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 | n2,n3")
     give_up = monotonic() + PATIENCE_SECONDS
     for address in breakable.addresses:
@@ -122,7 +123,7 @@ def test_a_cut_off_node_is_down_whichever_node_is_asked(breakable: LocalCluster)
     assert "2 of 3 nodes up" in run(breakable, "top")
 
 
-def test_a_one_way_cut_ends_the_link_at_both_ends_and_no_other(breakable: LocalCluster) -> None:
+def test_one_way_partition_drops_only_that_link_at_both_ends(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 -> n2")
     wait_for(breakable, "n1", {"n2"})
     wait_for(breakable, "n2", {"n1"})
@@ -135,12 +136,13 @@ def test_a_one_way_cut_ends_the_link_at_both_ends_and_no_other(breakable: LocalC
         wait_for(breakable, name, set())
 
 
-def test_a_delay_is_paid_once_a_round_trip_and_ends_with_the_heal(breakable: LocalCluster) -> None:
-    # More than half of the pause between two looks at all sockets: a frame must not have to wait for the next one.
+def test_delay_applies_once_per_round_trip_until_healed(breakable: LocalCluster) -> None:
+    # The delay exceeds half the interval between polls of all sockets, which exposes a frame that waits for the next
+    # poll.
     delay_ms = 40
     with breakable.connect("n1") as wire:
         plain = least_seconds(wire, op="get", key=b"cut-slow", r=3)
-        # The replicas have nothing else to wake up for than the answers that they hold back.
+        # Only the delayed replies can wake the replicas.
         run(breakable, "fault", "delay", "* -> n1", "--ms", str(delay_ms))
         slow = least_seconds(wire, op="get", key=b"cut-slow", r=3)
         run(breakable, "heal")
@@ -150,7 +152,7 @@ def test_a_delay_is_paid_once_a_round_trip_and_ends_with_the_heal(breakable: Loc
     assert slow / max(plain, healed) > 5
 
 
-def test_a_lossy_way_fails_some_demands_and_not_others(breakable: LocalCluster) -> None:
+def test_lossy_link_fails_only_some_strict_quorum_writes(breakable: LocalCluster) -> None:
     run(breakable, "fault", "drop", "n1 -> n2", "--chance", "0.5")
     with breakable.connect("n1") as wire:
         codes = [
@@ -163,7 +165,7 @@ def test_a_lossy_way_fails_some_demands_and_not_others(breakable: LocalCluster) 
     assert breakable.metric("n1", "kvbus_fault_lost_frames_total") >= rule["lost"]
 
 
-def test_a_clogged_way_holds_frames_with_the_link_up_and_the_heal_lets_them_go(breakable: LocalCluster) -> None:
+def test_clogged_link_stays_up_and_delivers_its_frames_after_heal(breakable: LocalCluster) -> None:
     run(breakable, "fault", "clog", "n1 -> n2,n3")
     with breakable.connect("n1") as near, breakable.connect("n2") as far:
         put = near.ask(op="put", key=b"cut-clogged", value=b"v")
@@ -180,7 +182,7 @@ def test_a_clogged_way_holds_frames_with_the_link_up_and_the_heal_lets_them_go(b
 
 
 @pytest.mark.long
-def test_a_cut_holds_while_one_end_is_started_anew(breakable: LocalCluster) -> None:
+def test_network_partition_persists_when_one_side_restarts(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 | n2,n3")
     wait_for(breakable, "n2", {"n1"})
     breakable.kill("n1")
@@ -189,14 +191,14 @@ def test_a_cut_holds_while_one_end_is_started_anew(breakable: LocalCluster) -> N
     assert monotonic() - begun < 30, "it does not wait for links that are cut"
     assert "its links not waited for (partition: n1 | n2,n3)" in told
     assert [rule["node"] for rule in as_json(breakable, "fault", "list")["faults"]] == ["n2", "n2", "n3", "n3"]
-    sleep(0.5)  # Its first hellos have long been said.
+    sleep(0.5)  # By then, n1 has sent its first hellos.
     assert states(breakable, "n1") == {"n1": "up", "n2": "down", "n3": "down"}
     run(breakable, "heal")
     for name in breakable.names:
         wait_for(breakable, name, set())
 
 
-def test_a_paused_node_is_shown_not_told_of_cuts_and_goes_on_with_resume(breakable: LocalCluster) -> None:
+def test_paused_node_is_listed_misses_fault_rules_and_resumes(breakable: LocalCluster) -> None:
     assert as_json(breakable, "pause", "n3")["nodes"][0]["state"] == "paused"
     assert run(breakable, "pause", "n3") == "n3 is paused already\n"
     shown = {node["name"]: node["state"] for node in as_json(breakable, "cluster", "status")["nodes"]}
@@ -224,7 +226,7 @@ def test_a_paused_node_can_be_stopped_and_one_that_is_stopped_cannot_be_paused(b
     assert as_json(breakable, "heal") == {"healed": ["n1", "n2"], "not_running": ["n3"], "failed": []}
 
 
-def test_without_the_setting_nothing_is_broken_and_the_setting_is_named(tmp_path: Path) -> None:
+def test_disabled_fault_injection_is_rejected_and_names_the_setting(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "whole", nodes=2, settings="[faults]\nenabled = false\n") as whole:
         for command in (("partition", "n1"), ("heal",), ("fault", "list"), ("fault", "clog", "n1")):
             error = as_json(whole, *command, code=1)["error"]
@@ -235,7 +237,7 @@ def test_without_the_setting_nothing_is_broken_and_the_setting_is_named(tmp_path
             assert wire.code(op="admin.partition", sides="n1") == "unsupported"
 
 
-def test_the_protocols_operations_answer_with_the_rules_in_force(breakable: LocalCluster) -> None:
+def test_admin_fault_operations_return_the_active_rules(breakable: LocalCluster) -> None:
     with breakable.connect("n2") as wire:
         reply = wire.ask(op="admin.fault", kind="drop", ways=[["n2", "n1"]], chance=0.25)
         rule = {"from": "n2", "to": "n1", "kind": "drop", "chance": 0.25, "ms": 0, "jitter_ms": 0,
@@ -250,7 +252,7 @@ def test_the_protocols_operations_answer_with_the_rules_in_force(breakable: Loca
         assert wire.code(op="admin.rebalance") == "unsupported"
 
 
-def test_an_application_can_break_its_own_cluster_with_the_asyncio_client(breakable: LocalCluster) -> None:
+def test_async_client_can_inject_and_heal_faults(breakable: LocalCluster) -> None:
     async def broken_and_mended() -> list[object]:
         async with AsyncClient(breakable.node("n1").client, routing="direct") as client:
             cut = await client.admin("partition", {"sides": "n1"})
@@ -275,7 +277,7 @@ def test_an_application_can_break_its_own_cluster_with_the_asyncio_client(breaka
         (("pause", "n9"), 1, "has no node 'n9'"),
     ],
 )
-def test_a_wrong_order_changes_nothing_and_says_what_is_right(
+def test_invalid_fault_command_changes_nothing_and_names_the_fix(
     breakable: LocalCluster, arguments: tuple[str, ...], code: int, fix: str
 ) -> None:
     assert fix in " ".join(run(breakable, *arguments, code=code).replace("│", "").split())

@@ -1,4 +1,4 @@
-"""Links of live transports that are broken on purpose: who sees them end, and when they come back."""
+"""Fault injection on live transports: which ends see a link go down, and when it recovers."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.live.transports import loopback_topology, open_transport
 
 NAMES = ("n1", "n2", "n3")
 PATIENCE_SECONDS = 20.0
-# More than any heartbeat's timeout and any pause between two hellos.
+# This exceeds every heartbeat timeout and every interval between hellos.
 LONG_SECONDS = 5.0
 
 
 class End:
-    """One transport, driven by hand, and all that it has said."""
+    """A manually driven transport and the events that it has reported."""
 
     def __init__(self, topology: Topology, me: int) -> None:
         self._topology, self._me = topology, me
@@ -44,23 +44,22 @@ class End:
         return transport
 
     def restart(self) -> None:
-        """Close and open again, with no memory of any fault."""
+        """Reopen the transport, which discards its fault rules."""
         self.transport.close()
         self.up = {}
         self.transport = self._open()
 
     def close(self) -> None:
-        """Close every socket."""
         self.transport.close()
 
     def ask(self, operation: str, **fields: object) -> Call:
-        """Perform an operation as if a client had asked for it."""
+        """Perform an admin operation as if a client had requested it."""
         call = Call(ClientOrigin(b"nobody", False), 1, f"admin.{operation}", "admin", 1, False)
         self.transport.obey(NodeRequest(call, dict(fields)))
         return call
 
     def turn(self) -> None:
-        """Take what arrived; the clock that links are followed by may be ahead."""
+        """Process the pending events. The clock for link monitoring is ahead by ``ahead_seconds``."""
         now = monotonic()
         tick = Tick(now, 0)
         self.transport.watch(now + self.ahead_seconds)
@@ -72,7 +71,6 @@ class End:
         self.frames += [(NAMES[peer], frame) for peer, frame in tick.frames]
 
     def send(self, to: str, frame: bytes) -> bool:
-        """Send one frame."""
         return self.transport.send_peer(NodeIndex(NAMES.index(to)), [frame])
 
 
@@ -98,7 +96,7 @@ def pass_time(ends: Ends, seconds: float) -> None:
 
 
 def let_long_pass(ends: Ends) -> None:
-    """Set the clocks forward, and let what then happens happen."""
+    """Advance the clocks past all timeouts and process the resulting events."""
     for end in ends.values():
         end.ahead_seconds += LONG_SECONDS
     pass_time(ends, 0.3)
@@ -106,7 +104,7 @@ def let_long_pass(ends: Ends) -> None:
 
 @pytest.fixture
 def ends() -> Iterator[Ends]:
-    """Give three transports whose links are up."""
+    """Yield three connected transports."""
     topology = loopback_topology(NAMES)
     with ExitStack() as stack:
         made = {name: End(topology, number) for number, name in enumerate(NAMES)}
@@ -132,7 +130,7 @@ def error_code(call: Call) -> str:
         (("n1",), "fault", {"kind": "drop", "sides": "n1 -> n2"}),
     ],
 )
-def test_a_cut_ends_the_link_at_both_ends_whichever_way_it_goes_and_whoever_was_told(
+def test_partition_drops_the_link_at_both_ends_wherever_the_rule_is_set(
     ends: Ends, told: tuple[str, ...], operation: str, fields: dict[str, Any]
 ) -> None:
     for name in told:
@@ -154,7 +152,7 @@ def test_a_cut_ends_the_link_at_both_ends_whichever_way_it_goes_and_whoever_was_
     assert (ends["n2"].frames, ends["n1"].frames) == ([("n1", b"after")], [("n2", b"after")])
 
 
-def test_a_cut_link_carries_nothing_either_way_once_it_has_ended(ends: Ends) -> None:
+def test_partitioned_link_carries_nothing_once_it_is_down(ends: Ends) -> None:
     ends["n1"].ask("partition", sides="n1 -> n2")
     assert ends["n2"].send("n1", b"passes")
     until(ends, lambda: bool(ends["n1"].frames))
@@ -165,7 +163,7 @@ def test_a_cut_link_carries_nothing_either_way_once_it_has_ended(ends: Ends) -> 
     assert ends["n1"].frames == [("n2", b"passes")]
 
 
-def test_a_short_cut_loses_frames_and_leaves_the_link_up(ends: Ends) -> None:
+def test_short_partition_loses_frames_but_keeps_the_link_up(ends: Ends) -> None:
     ends["n1"].ask("partition", sides="n1 | n2")
     assert ends["n1"].send("n2", b"lost"), "nothing tells"
     ends["n2"].send("n1", b"lost")
@@ -178,7 +176,7 @@ def test_a_short_cut_loses_frames_and_leaves_the_link_up(ends: Ends) -> None:
     assert all_up(ends)
 
 
-def test_a_cut_outlives_the_restart_of_one_end(ends: Ends) -> None:
+def test_partition_survives_the_restart_of_one_end(ends: Ends) -> None:
     for name in ("n1", "n2"):
         ends[name].ask("partition", sides="n1 | n2")
     let_long_pass(ends)
@@ -192,7 +190,7 @@ def test_a_cut_outlives_the_restart_of_one_end(ends: Ends) -> None:
     until(ends, lambda: all_up(ends))
 
 
-def test_only_the_link_that_is_cut_at_one_end_alone_waits_for_that_end(ends: Ends) -> None:
+def test_link_stays_down_until_both_ends_are_healed(ends: Ends) -> None:
     for name in ("n1", "n2"):
         ends[name].ask("partition", sides="n1 | n2")
     let_long_pass(ends)
@@ -204,7 +202,7 @@ def test_only_the_link_that_is_cut_at_one_end_alone_waits_for_that_end(ends: End
     until(ends, lambda: all_up(ends))
 
 
-def test_delayed_frames_arrive_in_order_at_their_time(ends: Ends) -> None:
+def test_delayed_frames_arrive_in_order_after_the_delay(ends: Ends) -> None:
     ends["n1"].ask("fault", kind="delay", ms=150, jitter_ms=20, sides="n1 -> n2")
     begun = monotonic()
     for number in range(20):
@@ -217,7 +215,7 @@ def test_delayed_frames_arrive_in_order_at_their_time(ends: Ends) -> None:
     assert [frame for _, frame in ends["n2"].frames] == [b"%d" % number for number in range(20)]
 
 
-def test_a_receiver_can_hold_what_arrives(ends: Ends) -> None:
+def test_clog_at_the_receiver_holds_frames_until_healed(ends: Ends) -> None:
     ends["n2"].ask("fault", kind="clog", ways=[["n1", "n2"]], at="receiver")
     ends["n1"].send("n2", b"held")
     ends["n3"].send("n2", b"passes")
@@ -228,7 +226,7 @@ def test_a_receiver_can_hold_what_arrives(ends: Ends) -> None:
     assert ends["n2"].frames == [("n3", b"passes"), ("n1", b"held")]
 
 
-def test_a_doubled_frame_arrives_twice(ends: Ends) -> None:
+def test_duplicated_frame_arrives_twice(ends: Ends) -> None:
     ends["n1"].ask("fault", kind="duplicate", sides="n1 -> n2")
     ends["n1"].send("n2", b"a")
     until(ends, lambda: len(ends["n2"].frames) == 2)
@@ -236,7 +234,7 @@ def test_a_doubled_frame_arrives_twice(ends: Ends) -> None:
 
 
 def gossip_until(ends: Ends, sender: str, receiver: str, frame: bytes) -> None:
-    """Publish until it arrives: a subscription travels, and what is published before it does is lost."""
+    """Publish until the frame arrives. Frames published before the subscription has propagated are lost."""
     give_up = monotonic() + PATIENCE_SECONDS
     while frame not in ends[receiver].gossip:
         assert monotonic() < give_up, f"no gossip from {sender} to {receiver}"
@@ -245,7 +243,7 @@ def gossip_until(ends: Ends, sender: str, receiver: str, frame: bytes) -> None:
 
 
 @pytest.mark.parametrize("told", ["n1", "n2"])
-def test_gossip_does_not_cross_a_cut_at_either_end(ends: Ends, told: str) -> None:
+def test_partition_rule_at_either_end_blocks_gossip(ends: Ends, told: str) -> None:
     for sender in ("n1", "n3"):
         gossip_until(ends, sender, "n2", b"before " + sender.encode())
     ends[told].ask("partition", sides="n1 -> n2")
@@ -269,7 +267,7 @@ def test_published_frames_are_delayed_too(ends: Ends) -> None:
     assert monotonic() - begun >= 0.1
 
 
-def test_a_node_whose_faults_are_not_enabled_has_the_plain_ports_and_names_the_setting() -> None:
+def test_disabled_fault_injection_uses_plain_ports_and_names_the_setting() -> None:
     transport = open_transport(loopback_topology(("n1", "n2")), 0, Metrics())
     try:
         assert {PeerPort, GossipPort} <= {type(port) for port in vars(transport).values()}

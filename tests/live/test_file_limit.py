@@ -1,4 +1,4 @@
-"""Clients that take up every file that a node may have open are kept waiting; those that it has are served."""
+"""When clients exhaust a node's file descriptors, new clients wait and connected clients are still served."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.live.placed_nodes import DIE_WITH_PARENT, PlacedNodes, placed_nodes
 from tests.live.private_mounts import need_tools
 from tests.live.wire_socket import WireSocket
 
-# Of 256 files 64 are for tables; so slow a compaction leaves the small ones that flushes write.
+# Tables may use 64 of the 256 descriptors. The slow compaction rate preserves the small tables from flushes.
 _FILES = 256
 _SETTINGS = '[storage]\nmemory_budget = "1MiB"\ncompaction_rate = "1MiB"\n'
 _TABLES = 70
@@ -27,7 +27,7 @@ _STORM_SECONDS = 20.0
 
 
 def load(nodes: PlacedNodes, client: Client) -> list[bytes]:
-    """Write until there are so many tables; return all keys."""
+    """Write until the node has ``_TABLES`` tables, and return all keys."""
     noise = Random(1)
     keys: list[bytes] = []
     give_up = monotonic() + _LOAD_SECONDS
@@ -42,7 +42,7 @@ def load(nodes: PlacedNodes, client: Client) -> list[bytes]:
 
 @contextmanager
 def many_clients(address: str) -> Iterator[None]:
-    """Connect more clients than the node may have files open."""
+    """Open enough connections to exhaust the node's file descriptors."""
     with ExitStack() as clients:
         for _ in range(_FILES):
             clients.enter_context(WireSocket(address))
@@ -50,7 +50,7 @@ def many_clients(address: str) -> Iterator[None]:
 
 
 def wait_until_full(nodes: PlacedNodes) -> None:
-    """Wait until the node has as many files open as it may."""
+    """Wait until the node reaches its open file limit."""
     give_up = monotonic() + _STORM_SECONDS
     while open_files(nodes) < _FILES:
         assert monotonic() < give_up, open_files(nodes)
@@ -58,13 +58,12 @@ def wait_until_full(nodes: PlacedNodes) -> None:
 
 
 def open_files(nodes: PlacedNodes) -> int:
-    """Return how many files the node has open."""
     pid = nodes.nodes["n1"].pid
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
 @pytest.mark.slow
-def test_a_node_whose_files_clients_take_up_serves_those_that_it_has(tmp_path: Path) -> None:
+def test_node_at_its_file_limit_serves_connected_clients(tmp_path: Path) -> None:
     need_tools("setpriv", "prlimit")
     with placed_nodes(tmp_path, 1, _SETTINGS) as nodes:
         nodes.start({"n1": (*DIE_WITH_PARENT, "prlimit", f"--nofile={_FILES}:{_FILES}")})

@@ -1,4 +1,4 @@
-"""The classic scenario D1 … D5 through a real cluster, by hand: the command line and one node at a time.
+"""The Dynamo paper's versioning scenario (D1 to D5), run on a real cluster through the CLI.
 
 Source: DeCandia et al., "Dynamo" (2007), figure 3.
 """
@@ -12,19 +12,19 @@ from tests.live.local_cluster import LocalCluster, run_kvbus
 
 
 class Person:
-    """Somebody at a terminal who talks to one node only."""
+    """A CLI user who connects to a single node."""
 
     def __init__(self, cluster: LocalCluster, node: str) -> None:
         self._address = cluster.node(node).client
 
     def run(self, *arguments: str) -> dict[str, object]:
-        """Run one command; return the JSON that it prints."""
+        """Run a command and return its parsed JSON output."""
         done = run_kvbus(*arguments, "--connect", self._address, "-o", "json")
         assert done.returncode == 0, done.stdout + done.stderr
         return cast("dict[str, object]", json.loads(done.stdout))
 
     def put(self, key: str, value: str, ctx: object = None) -> dict[str, object]:
-        """Write on all three replicas, so that whoever reads next sees it."""
+        """Write to all three replicas, so that the next read sees the value."""
         return self.run("put", key, value, "--w", "3", *(() if ctx is None else ("--ctx", str(ctx))))
 
     def get(self, key: str) -> dict[str, object]:
@@ -32,7 +32,7 @@ class Person:
         return self.run("get", key, "--r", "3")
 
 
-def test_the_classic_scenario_has_the_clocks_of_the_paper(cluster: LocalCluster) -> None:
+def test_dynamo_scenario_produces_the_clocks_of_the_paper(cluster: LocalCluster) -> None:
     x, y, z = (Person(cluster, name) for name in ("n1", "n2", "n3"))
     first = x.put("cart", "D1")
     assert first["clock"] == [["n1", 1]]
@@ -59,8 +59,8 @@ def test_the_classic_scenario_has_the_clocks_of_the_paper(cluster: LocalCluster)
         assert found["degraded"] is False
 
 
-def test_an_overwrite_with_the_own_puts_context_leaves_what_it_did_not_see(cluster: LocalCluster) -> None:
-    """Two blind puts through one coordinator; a reply that carried the record's clock would delete the first."""
+def test_overwrite_with_a_puts_context_keeps_unseen_siblings(cluster: LocalCluster) -> None:
+    """Both blind puts use one coordinator. A reply with the record's whole clock would cover the first put too."""
     one, other = Person(cluster, "n1"), Person(cluster, "n1")
     one.put("wish", "a bicycle", "")
     mine = other.put("wish", "a boat", "")
@@ -71,7 +71,7 @@ def test_an_overwrite_with_the_own_puts_context_leaves_what_it_did_not_see(clust
         assert sorted(cast("list[str]", found["values"])) == ["a bicycle", "a bigger boat"]
 
 
-def test_a_deletion_removes_what_was_read_and_nothing_else(cluster: LocalCluster) -> None:
+def test_delete_removes_only_the_versions_that_were_read(cluster: LocalCluster) -> None:
     one, other = Person(cluster, "n1"), Person(cluster, "n2")
     seen = one.put("note", "read")["ctx"]
     other.put("note", "unread", "")

@@ -1,7 +1,7 @@
-"""A socket that nobody reads, flooded by a peer that then goes away, does not end its process.
+"""A process survives when a peer floods one of its unread sockets and then disconnects.
 
-ZeroMQ 4.3.5 stops reading a connection whose queue is at its high-water mark; when the peer is lost meanwhile, the next
-heartbeat fails an assertion and aborts.
+ZeroMQ 4.3.5 stops reading a connection whose queue is at the high-water mark. If the peer disconnects in that state,
+the next heartbeat fails an assertion and aborts the process.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ flood_and_go(router, [name])
 
 
 @pytest.mark.parametrize("side", [_SERVER, _CLIENT], ids=["node", "client"])
-def test_a_flood_from_a_peer_that_goes_does_not_end_the_process(side: str) -> None:
+def test_process_survives_a_peer_that_floods_and_disconnects(side: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", f"{_HEAD}{side}print('alive')"], capture_output=True, text=True, timeout=30, check=False
     )

@@ -1,4 +1,4 @@
-"""A node's disk is full: it takes no writes, it goes on reading, and it goes on writing when there is space again."""
+"""A node with a full disk rejects writes, keeps serving reads and accepts writes again once space is freed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.live.placed_nodes import PlacedNodes, placed_nodes
 from tests.live.private_mounts import PrivateMounts, make_image, need_images, need_mounts
 from tests.live.told_versions import ToldVersions
 
-# So little that flushes and compactions run all the time, and so much that it is the log's append that fails.
+# The small budget causes constant flushes and compactions. With the large one, the commit log append fails first.
 _MUCH_UPKEEP = '[storage]\nmemory_budget = "1MiB"\n'
 _NO_UPKEEP = '[storage]\nmemory_budget = "256MiB"\n'
 _DISK_BYTES = 48 << 20
@@ -34,7 +34,7 @@ _BALLAST = "ballast"
 
 
 class Disk:
-    """The small file system below a node's data directory."""
+    """The small file system that holds a node's data directory."""
 
     def __init__(self, mounts: PrivateMounts, folder: Path) -> None:
         self.mounts = mounts
@@ -42,7 +42,7 @@ class Disk:
         self._ballast: list[Path] = []
 
     def fill(self, leave_bytes: int) -> None:
-        """Leave no more than so many bytes free; the node writes meanwhile, so the first try may be too much."""
+        """Fill the disk until at most ``leave_bytes`` are free. Retry, because the node writes concurrently."""
         ballast = self._view / f"{_BALLAST}-{len(self._ballast)}"
         self._ballast.append(ballast)
         with ballast.open("wb") as file:
@@ -55,17 +55,17 @@ class Disk:
                     os.posix_fallocate(file.fileno(), 0, os.fstat(file.fileno()).st_size + free_bytes - leave_bytes)
 
     def make_room(self) -> None:
-        """Free what was filled."""
+        """Delete the ballast files."""
         for ballast in self._ballast:
             ballast.unlink()
         self._ballast.clear()
 
 
 class Writer:
-    """Writes its keys round and round through one node.
+    """Writes its keys in a loop through one node.
 
-    It replaces what the last acknowledged put of the key has left; a ``blind`` one knows nothing of earlier puts, so
-    that its values are siblings.
+    Each put replaces the key's last acknowledged put. A ``blind`` writer sends empty contexts, so its values become
+    siblings.
     """
 
     def __init__(self, client: Client, name: bytes, keys: int, *, blind: bool = False) -> None:
@@ -76,16 +76,16 @@ class Writer:
         self._number = 0
         self._contexts: dict[bytes, bytes | None] = {}
         self.versions = ToldVersions()
-        # The values that must be there, and those whose puts have an outcome that nobody knows.
+        # These hold the values that must be readable and the values of puts with an unknown outcome.
         self.acknowledged: dict[bytes, set[bytes]] = {}
         self.unknown: dict[bytes, set[bytes]] = {}
 
     def write(self, w: int | None = None) -> list[ClientError]:
-        """Put a batch; return its errors."""
+        """Put a batch and return its errors."""
         items: list[tuple[bytes, bytes, bytes | None]] = []
         for number in range(self._number, self._number + _BATCH):
             key = self._name + b"-%d" % (number % self._keys)
-            # Random, so that tables do not shrink it.
+            # The values are random so that tables cannot compress them.
             items.append((key, Random(number).randbytes(_VALUE_BYTES), self._contexts.get(key, b"")))
         self._number += _BATCH
         errors: list[ClientError] = []
@@ -104,7 +104,7 @@ class Writer:
         return errors
 
     def write_until(self, done: Callable[[list[ClientError]], bool], limit_seconds: float) -> float:
-        """Put batches until the errors of one are as wished; return after how many seconds."""
+        """Put batches until ``done`` accepts a batch's errors, and return the elapsed seconds."""
         begun = monotonic()
         while not done(errors := self.write()):
             assert monotonic() - begun < limit_seconds, f"after {limit_seconds} s: {errors[:1]}"
@@ -112,29 +112,29 @@ class Writer:
         return monotonic() - begun
 
     def check(self, client: Client, r: int | None = None) -> None:
-        """See that every acknowledged value can be read, and nothing that was refused."""
+        """Assert that every acknowledged value is readable and that no rejected value is."""
         for key, reply in zip(self.acknowledged, client.get_many(self.acknowledged, r=r), strict=True):
             assert not isinstance(reply, ClientError), reply
             found, needed, unknown = set(reply.values), self.acknowledged[key], self.unknown.get(key, set())
             assert found <= needed | unknown, f"{len(found - needed - unknown)} values at {key!r} are not its writer's"
-            # A put of unknown outcome that was not blind may have replaced what was acknowledged before.
+            # A non-blind put with an unknown outcome may have replaced the acknowledged value.
             replaced = bool(unknown) and not self._blind
             assert needed <= found or replaced, f"{len(needed - found)} of {len(needed)} values at {key!r} are gone"
 
 
 def all_read_only(errors: Sequence[ClientError]) -> bool:
-    """Say whether the whole batch was refused because the disk is full."""
+    """Return whether the whole batch was rejected because the disk is full."""
     return len(errors) == _BATCH and all(isinstance(error, ReadOnly) and error.definite for error in errors)
 
 
 def none(errors: Sequence[ClientError]) -> bool:
-    """Say whether the whole batch was taken."""
+    """Return whether the whole batch succeeded."""
     return not errors
 
 
 @contextmanager
 def small_disk(nodes: PlacedNodes, name: str, kind: str, image: Path) -> Iterator[Disk]:
-    """Put a small file system below a node's data directory."""
+    """Mount a small file system at a node's data directory."""
     with PrivateMounts() as mounts:
         if kind == "ext4":
             make_image(image, _DISK_BYTES)
@@ -145,7 +145,7 @@ def small_disk(nodes: PlacedNodes, name: str, kind: str, image: Path) -> Iterato
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", pytest.param("ext4", marks=pytest.mark.long)])
-def test_a_full_node_reads_on_and_writes_again_when_there_is_space(kind: str, tmp_path: Path) -> None:
+def test_full_node_serves_reads_and_resumes_writes_when_space_is_freed(kind: str, tmp_path: Path) -> None:
     need_images() if kind == "ext4" else need_mounts()
     with (
         placed_nodes(tmp_path / "cluster", 1, _MUCH_UPKEEP) as nodes,
@@ -157,7 +157,7 @@ def test_a_full_node_reads_on_and_writes_again_when_there_is_space(kind: str, tm
             writer.write_until(none, _RECOVERY_SECONDS)
 
             def is_told(errors: Sequence[ClientError]) -> bool:
-                # What a failed flush leaves is removed, which may make room for a moment.
+                # A failed flush deletes its partial output, which may free space briefly.
                 status = ("status", "--connect", nodes.nodes["n1"].client)
                 return all_read_only(errors) and "n1 takes no writes" in run_kvbus(*status).stdout
 
@@ -165,7 +165,8 @@ def test_a_full_node_reads_on_and_writes_again_when_there_is_space(kind: str, tm
                 disk.fill(leave_bytes)
                 writer.write_until(is_told, _FILL_SECONDS)
                 writer.check(client)
-                # Twice the pause between two looks for space: nothing may come to life or to harm without any.
+                # Wait for two free-space checks. The node must neither resume writes nor fail while the disk stays
+                # full.
                 sleep(2.0)
                 writer.write_until(all_read_only, _FILL_SECONDS)
                 disk.make_room()
@@ -184,7 +185,7 @@ def test_a_full_node_reads_on_and_writes_again_when_there_is_space(kind: str, tm
             writer.check(client)
 
 
-def test_a_cluster_goes_on_while_one_node_is_full_and_no_version_is_given_twice(tmp_path: Path) -> None:
+def test_cluster_with_a_full_node_keeps_serving_and_reuses_no_version(tmp_path: Path) -> None:
     need_mounts()
     with (
         placed_nodes(tmp_path / "cluster", 3, _NO_UPKEEP) as nodes,
@@ -201,7 +202,7 @@ def test_a_cluster_goes_on_while_one_node_is_full_and_no_version_is_given_twice(
                 disk.fill(100 << 10)
                 through_full.write_until(lambda errors: nodes.stat("n1", "read_only") == 1, _FILL_SECONDS)
                 if cycle % 2:
-                    # Otherwise nothing but the failed append itself tells the node to use its version numbers no more.
+                    # In the other cycles, only the failed append tells the node to stop using its version numbers.
                     through_full.write_until(all_read_only, _RECOVERY_SECONDS)
                 for _ in range(_BATCHES_MEANWHILE):
                     assert through_other.write(w=2) == []
@@ -218,7 +219,7 @@ def test_a_cluster_goes_on_while_one_node_is_full_and_no_version_is_given_twice(
         assert all('"event": "fatal"' not in nodes.log(name) for name in nodes.nodes)
 
 
-def test_a_full_node_stops_in_order(tmp_path: Path) -> None:
+def test_full_node_stops_cleanly(tmp_path: Path) -> None:
     need_mounts()
     with (
         placed_nodes(tmp_path / "cluster", 1, _NO_UPKEEP) as nodes,
@@ -232,7 +233,7 @@ def test_a_full_node_stops_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_cannot_start_on_a_full_disk_says_so_and_starts_when_there_is_space(tmp_path: Path) -> None:
+def test_start_on_a_full_disk_reports_it_and_succeeds_once_space_is_freed(tmp_path: Path) -> None:
     need_mounts()
     with (
         placed_nodes(tmp_path / "cluster", 1, _NO_UPKEEP) as nodes,

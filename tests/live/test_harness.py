@@ -1,4 +1,4 @@
-"""The pytest plugin as users have it: their own folder, the fixture real and simulated, and the pages' examples."""
+"""The pytest plugin as users run it: in their own directory, in real and simulated mode, and in the docs' examples."""
 
 from __future__ import annotations
 
@@ -83,14 +83,14 @@ def run(pytester: pytest.Pytester, text: str, *arguments: str) -> pytest.RunResu
 
 
 @pytest.mark.parametrize("mode", ["real", "sim"])
-def test_what_keeps_replicas_from_becoming_equal_is_named(pytester: pytest.Pytester, mode: str) -> None:
+def test_convergence_timeout_names_the_cause(pytester: pytest.Pytester, mode: str) -> None:
     result = run(pytester, NOT_CONVERGED, "--kvbus-mode", mode)
     result.assert_outcomes(failed=1)
     result.stdout.fnmatch_lines(["*NotConverged: after 3 *: n1 has no link to n2, n3*"])
 
 
 @pytest.mark.parametrize("mode", ["real", "sim"])
-def test_nodes_may_be_killed_paused_stopped_and_cut(pytester: pytest.Pytester, mode: str) -> None:
+def test_nodes_can_be_killed_paused_stopped_and_partitioned(pytester: pytest.Pytester, mode: str) -> None:
     run(pytester, NODES, "--kvbus-mode", mode).assert_outcomes(passed=2)
 
 
@@ -99,7 +99,7 @@ def test_nodes_join_and_leave(pytester: pytest.Pytester, mode: str) -> None:
     run(pytester, MEMBERS, "--kvbus-mode", mode).assert_outcomes(passed=1)
 
 
-def test_a_seed_repeats_a_simulated_test_and_another_one_does_not(pytester: pytest.Pytester) -> None:
+def test_seed_determines_a_simulated_test(pytester: pytest.Pytester) -> None:
     text = """
         from pathlib import Path
 
@@ -117,7 +117,7 @@ def test_a_seed_repeats_a_simulated_test_and_another_one_does_not(pytester: pyte
 
 
 @pytest.mark.parametrize("mode", ["real", "sim"])
-def test_the_marker_says_nodes_and_keyspaces(pytester: pytest.Pytester, mode: str) -> None:
+def test_marker_configures_nodes_and_keyspaces(pytester: pytest.Pytester, mode: str) -> None:
     is_real = mode == "real"
     text = f"""
         import asyncio
@@ -144,7 +144,7 @@ def test_the_marker_says_nodes_and_keyspaces(pytester: pytest.Pytester, mode: st
 
 
 @pytest.mark.parametrize("mode", ["real", "sim"])
-def test_one_node_has_nobody_to_differ_from(pytester: pytest.Pytester, mode: str) -> None:
+def test_single_node_cluster_converges(pytester: pytest.Pytester, mode: str) -> None:
     text = """
         def test_it(kvbus_cluster):
             kvbus_cluster.client().put(b"k", b"v")
@@ -174,12 +174,12 @@ def test_wrong_markers_are_refused_and_named(pytester: pytest.Pytester) -> None:
         result.stdout.fnmatch_lines([f"*{said}*"])
 
 
-def test_the_simulated_cluster_says_that_it_has_no_sockets(pytester: pytest.Pytester) -> None:
+def test_simulated_cluster_reports_that_it_has_no_sockets(pytester: pytest.Pytester) -> None:
     text = "def test_it(kvbus_cluster):\n    kvbus_cluster.addresses\n"
     run(pytester, text, "--kvbus-mode", "sim").stdout.fnmatch_lines(["*has no sockets*--kvbus-mode real*"])
 
 
-def test_the_pages_examples_pass_real_and_simulated(pytester: pytest.Pytester) -> None:
+def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Pytester) -> None:
     examples = [
         example
         for example in re.findall(

@@ -1,4 +1,4 @@
-"""The node's HTTP port: metrics that a scraper can read and that count what was sent, health, readiness."""
+"""The node's HTTP endpoints: Prometheus metrics, health and readiness."""
 
 from __future__ import annotations
 
@@ -96,19 +96,19 @@ def _sample(families: dict[str, Metric], name: str, **labels: str) -> float:
 
 
 def _syncs(cluster: LocalCluster, name: str) -> int:
-    """Return how often the node's engine says that it has synced its log."""
+    """Return the number of commit log fsyncs that the node's engine reports."""
     with cluster.connect(name) as wire:
         return cast("dict[str, int]", wire.ask(op="stats")["stats"])["engine_syncs"]
 
 
-def test_every_family_is_there_with_its_type_and_a_description(cluster: LocalCluster) -> None:
+def test_every_metric_family_has_a_type_and_a_description(cluster: LocalCluster) -> None:
     families = _families(cluster, "n1")
     assert {name: family.type for name, family in families.items()} == FAMILIES
     assert all(family.documentation for family in families.values())
     assert _sample(families, "kvbus_build_info", version=kvbus.__version__, node="n1", cluster=cluster.folder.name) == 1
 
 
-def test_the_counts_are_what_was_sent(cluster: LocalCluster) -> None:
+def test_counters_match_the_requests_sent(cluster: LocalCluster) -> None:
     before, syncs_before = _families(cluster, "n2"), _syncs(cluster, "n2")
     keys = [b"count-%d" % number for number in range(100)]
     with cluster.connect("n2") as wire:
@@ -153,7 +153,7 @@ def test_the_counts_are_what_was_sent(cluster: LocalCluster) -> None:
     assert 0 < grown("kvbus_request_seconds_sum", op="put", mode="ap", outcome="ok") < 60
 
 
-def test_buckets_are_cumulative_and_end_with_all(cluster: LocalCluster) -> None:
+def test_buckets_are_cumulative_and_end_with_inf(cluster: LocalCluster) -> None:
     for family in _families(cluster, "n2").values():
         if family.type != "histogram":
             continue
@@ -172,7 +172,7 @@ def test_buckets_are_cumulative_and_end_with_all(cluster: LocalCluster) -> None:
             assert buckets[-1] == (float("inf"), counts[labels])
 
 
-def test_no_time_of_creation_is_told(cluster: LocalCluster) -> None:
+def test_created_timestamps_are_not_exported(cluster: LocalCluster) -> None:
     _, _, body = cluster.http("n1", "/metrics")
     assert "_created" not in body
 
@@ -194,7 +194,7 @@ def test_a_member_that_dies_changes_its_state(cluster: LocalCluster) -> None:
     assert states() == {"n1": "up", "n2": "up", "n3": "up"}
 
 
-def test_health_and_readiness_are_told_as_json(cluster: LocalCluster) -> None:
+def test_health_and_readiness_return_json(cluster: LocalCluster) -> None:
     status, kind, body = cluster.http("n1", "/healthz")
     assert (status, kind, json.loads(body)) == (200, "application/json", {"status": "ok"})
     status, kind, body = cluster.http("n1", "/readyz")
@@ -211,16 +211,16 @@ def test_other_paths_and_methods_are_refused(cluster: LocalCluster) -> None:
     assert cluster.http("n1", "/readyz", method="HEAD")[0] == 200
 
 
-def test_every_metric_of_the_dashboards_and_alerts_is_there(cluster: LocalCluster) -> None:
+def test_every_metric_used_by_dashboards_and_alerts_is_exported(cluster: LocalCluster) -> None:
     _, _, body = cluster.http("n1", "/metrics")
     kinds = re.findall(r"^# TYPE (\w+) (\w+)$", body, re.MULTILINE)
     parts = {"histogram": ("_bucket", "_count", "_sum"), "summary": ("_count", "_sum")}
     exposed = {name + part for name, kind in kinds for part in parts.get(kind, ("",))}
-    # Those of CP keyspaces are there where such keyspaces are.
+    # Raft metrics exist only if the cluster has CP keyspaces.
     assert {name for name in metrics_asked_for() - exposed if not name.startswith("kvbus_raft_")} == set()
 
 
-def test_a_star_stands_for_all_addresses() -> None:
+def test_asterisk_listens_on_all_addresses() -> None:
     need_tools("unshare")
     bound = "from kvbus.runtime.http import listen_http; print(listen_http('*:7403').getsockname()[:2])"
     done = subprocess.run(

@@ -1,7 +1,6 @@
-"""Disks that fill up and are freed a hundred times under writers, with restarts in between.
+"""Disks are filled and freed a hundred times under write load, with restarts in between.
 
-Sometimes there is room for a log record and none for a table, sometimes for nothing at all, not even for the node's
-start.
+The free space varies. Sometimes a log record fits but a table does not, and sometimes the node cannot even start.
 """
 
 from __future__ import annotations
@@ -38,19 +37,19 @@ _RECOVERY_SECONDS = 60.0
 
 
 class StrictWriter:
-    """Writes its keys of a CP keyspace round and round."""
+    """Writes its keys to a CP keyspace in a loop."""
 
     def __init__(self, client: Client, name: bytes) -> None:
         self._client = client
         self._name = name
         self._number = 0
-        # By key: the value that must be there, and the later ones whose puts have an outcome that nobody knows.
+        # These hold each key's last acknowledged value and the values of later puts with an unknown outcome.
         self._acknowledged: dict[bytes, bytes] = {}
         self._unknown: dict[bytes, set[bytes]] = {}
         self._revisions: dict[tuple[bytes, int], bytes] = {}
 
     def write(self) -> list[ClientError]:
-        """Put a batch; return its errors."""
+        """Put a batch and return its errors."""
         numbers = range(self._number, self._number + _BATCH)
         self._number += _BATCH
         items = [(self._name + b"-%d" % (number % _KEYS), Random(number).randbytes(_VALUE_BYTES)) for number in numbers]
@@ -68,7 +67,7 @@ class StrictWriter:
         return errors
 
     def check(self, client: Client) -> None:
-        """See that every key has its last acknowledged value, or a later one."""
+        """Assert that every key has its last acknowledged value or a later one."""
         keys = list(self._acknowledged)
         for key, reply in zip(keys, client.get_many(keys, deadline_ms=20_000), strict=True):
             assert not isinstance(reply, ClientError), reply
@@ -78,7 +77,7 @@ class StrictWriter:
 
 @contextmanager
 def at_work(*writers: Writer | StrictWriter) -> Iterator[None]:
-    """Let each writer write on a thread of its own until the body has ended."""
+    """Run each writer in its own thread until the block exits."""
     is_over, broken = Event(), list[BaseException]()
 
     def work(writer: Writer | StrictWriter) -> None:
@@ -102,7 +101,7 @@ def at_work(*writers: Writer | StrictWriter) -> Iterator[None]:
 
 
 def restart(nodes: PlacedNodes, name: str, disk: Disk, rng: Random) -> None:
-    """Kill or stop a node while its disk is full; it may not be able to start before there is room."""
+    """Restart a node while its disk is full. The node may be unable to start until space is freed."""
     within = disk.mounts.within
     if rng.random() < 0.5:
         nodes.kill(name)
@@ -120,7 +119,7 @@ def restart(nodes: PlacedNodes, name: str, disk: Disk, rng: Random) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_hundred_full_disks_lose_nothing_and_give_no_version_twice(count: int, tmp_path: Path) -> None:
+def test_hundred_full_disks_lose_no_data_and_reuse_no_version(count: int, tmp_path: Path) -> None:
     need_mounts()
     rng = Random(count)
     with ExitStack() as opened:
@@ -149,7 +148,7 @@ def test_a_hundred_full_disks_lose_nothing_and_give_no_version_twice(count: int,
             print(f"{_FULL_DISKS} full disks in {monotonic() - begun:.0f} s")
         nodes.start({})
         for writer in writers:
-            # What has one copy yet counts, too.
+            # Read all replicas, because some values may have reached only one so far.
             writer.check(plain, r=count)
         for strict_writer in strict_writers:
             strict_writer.check(strict)

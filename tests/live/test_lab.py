@@ -1,4 +1,4 @@
-"""``kvbus lab``: real cuts between network namespaces, and a host on which nothing of them is ever left."""
+"""``kvbus lab`` creates real network partitions between namespaces and leaves nothing behind on the host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.live.local_cluster import run_kvbus
 _GONE_SECONDS = 20.0
 _TOOLS = ("ip", "mount", "nft", "nsenter", "setpriv", "unshare")
 
-# What somebody's own test in the lab looks like. It leaves by a node's namespace, as a program on that side would.
+# This is a typical user's test for the lab. It heals from a node's namespace, as a program on that side would.
 _SOMEBODYS_TEST = """
 import json, os, subprocess, sys, time
 from kvbus import Client, ClientError
@@ -57,7 +57,7 @@ sys.exit(7)
 
 @pytest.fixture(scope="module")
 def machine() -> None:
-    """Skip where no lab can be, with the reason that the command itself gives."""
+    """Skip the test if this machine cannot run a lab, with the command's own error message."""
     try:
         check_machine()
     except ConfigError as error:
@@ -66,7 +66,7 @@ def machine() -> None:
 
 @dataclass(frozen=True)
 class Host:
-    """All that a lab could leave on the host, but for processes."""
+    """A snapshot of everything, except processes, that a lab could leak on the host."""
 
     namespaces: list[str]
     devices: list[str]
@@ -88,7 +88,7 @@ def host() -> Host:
 
 
 def parents() -> dict[int, int]:
-    """Return the parent of each process that has not ended; one that nobody has collected yet has ended."""
+    """Return the parent of each running process, excluding zombies."""
     found: dict[int, int] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -101,12 +101,12 @@ def parents() -> dict[int, int]:
 
 
 def children(pid: int) -> list[int]:
-    """Return the processes that ``pid`` started, or was given, and that have not ended."""
+    """Return the running children of ``pid``, including adopted ones."""
     return [child for child, parent in parents().items() if parent == pid]
 
 
 def family(pid: int) -> list[int]:
-    """Return ``pid``, its children, theirs and so on."""
+    """Return ``pid`` and all its descendants."""
     return [pid, *(member for child in children(pid) for member in family(child))]
 
 
@@ -119,7 +119,7 @@ def wait_until_gone(pids: list[int]) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("machine")
-def test_the_proof_holds_and_leaves_nothing_behind() -> None:
+def test_lab_scenario_passes_and_leaves_nothing_behind() -> None:
     before = host()
     done = run_kvbus("lab", "-o", "json")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -140,7 +140,7 @@ def test_the_proof_holds_and_leaves_nothing_behind() -> None:
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_claim_that_does_not_hold_fails_the_proof(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_expectation_fails_the_lab_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVBUS_KEYSPACES__DEFAULT__W", "1")
     done = run_kvbus("lab")
     assert done.returncode == 1
@@ -174,7 +174,7 @@ def test_nothing_is_left_when_a_process_of_the_lab_is_killed(victim: str) -> Non
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_command_in_the_lab_cuts_and_heals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_in_the_lab_can_partition_and_heal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVBUS_KEY", "/another/clusters.key")
     before = host()
     (tmp_path / "somebodys.py").write_text(_SOMEBODYS_TEST, encoding="utf-8")
@@ -195,7 +195,7 @@ def test_a_command_in_the_lab_cuts_and_heals(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.parametrize("held", [True, False])
-def test_a_lab_whose_command_died_before_it_began_does_not_begin(held: bool) -> None:
+def test_lab_does_not_start_if_its_parent_command_has_died(held: bool) -> None:
     lifeline, other_end = os.pipe()
     try:
         if not held:
@@ -225,7 +225,7 @@ def test_the_inner_part_refuses_to_run_on_the_host() -> None:
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_kernel_without_bridge_rules_is_told_with_the_tools_own_words(
+def test_missing_bridge_filtering_is_reported_with_the_nft_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "nft").write_text("#!/bin/sh\necho 'Operation not supported' >&2\nexit 1\n", encoding="utf-8")
@@ -239,7 +239,7 @@ def test_a_kernel_without_bridge_rules_is_told_with_the_tools_own_words(
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_program_that_is_not_there_is_told_before_the_lab_starts() -> None:
+def test_missing_program_is_reported_before_the_lab_starts() -> None:
     done = run_kvbus("lab", "--run", "--", "no-such-program", "--with", "options")
     assert done.returncode == 1
     assert "there is no command 'no-such-program'" in done.stderr
@@ -255,7 +255,7 @@ def test_a_missing_tool_is_named_with_its_package(missing: str, tmp_path: Path) 
         check_tools(str(tmp_path))
 
 
-def test_only_root_on_linux_is_let_in() -> None:
+def test_lab_requires_root_on_linux() -> None:
     check_user("linux", 0)
     with pytest.raises(ConfigError, match=r"run: sudo .* -m kvbus lab"):
         check_user("linux", 1000)
@@ -264,7 +264,9 @@ def test_only_root_on_linux_is_let_in() -> None:
 
 
 @pytest.mark.parametrize("words", [("cut", "n1 | n2,n3"), ("heal",)])
-def test_a_cut_outside_a_lab_says_where_it_works(words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cut_and_heal_outside_a_lab_explain_how_to_run_them(
+    words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("KVBUS_LAB", raising=False)
     done = run_kvbus("lab", *words)
     assert done.returncode == 1
@@ -273,7 +275,7 @@ def test_a_cut_outside_a_lab_says_where_it_works(words: tuple[str, ...], monkeyp
     assert "where no lab is" in run_kvbus("lab", *words).stderr
 
 
-def test_wrong_usage_ends_with_2() -> None:
+def test_usage_error_exits_with_status_2() -> None:
     assert run_kvbus("lab", "--nodes", "2").returncode == 2
     assert run_kvbus("lab", "--run").returncode == 2
     assert run_kvbus("lab", "--nonsense").returncode == 2

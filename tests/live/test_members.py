@@ -1,4 +1,4 @@
-"""Members that join and leave by command, as the people who order it see it."""
+"""Adding and decommissioning nodes through the CLI."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def kvbus(cluster: LocalCluster, *arguments: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def test_a_node_that_has_left_is_stopped_and_forgotten_and_its_data_are_with_the_others(grown: LocalCluster) -> None:
+def test_decommissioned_node_is_stopped_and_removed_without_data_loss(grown: LocalCluster) -> None:
     assert "replicas would move" in kvbus(grown, "leave", "n1", "--preview")
     assert kvbus(grown, "leave", "n1", "--timeout", "0", code=1).startswith(
         "n1 is leaving; its data are still on their"
@@ -54,7 +54,7 @@ def test_a_node_that_has_left_is_stopped_and_forgotten_and_its_data_are_with_the
 
 
 def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grown: LocalCluster) -> None:
-    # Its process goes on where somebody ends the command before the data have moved.
+    # The node's process keeps running, as it does if the user interrupts the command before rebalancing ends.
     kvbus(grown, "leave", "n2", "--lost", "--connect", grown.addresses[0])
     grown.command("down")
     refused = kvbus(grown, "cluster", "up", "--base-port", str(free_base_port(4)), code=1)
@@ -69,7 +69,7 @@ def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grow
 
 
 @pytest.mark.long
-def test_the_last_first_member_comes_back_empty_while_nodes_that_have_left_still_run(tmp_path: Path) -> None:
+def test_last_initial_member_rejoins_empty_while_removed_nodes_still_run(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "c", nodes=2, room=2, settings="[cluster]\nreplicas = 2\n") as cluster:
         with Client(cluster.addresses) as client:
             client.put("key", "value")

@@ -1,4 +1,4 @@
-"""Members come, go, are replaced and given up for lost while clients write: nothing fails, and nothing is lost."""
+"""Nodes join, leave, are replaced and are force-removed, without failed operations or data loss under load."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BETWEEN_STARTS_SECONDS = 16.0
 
 
 class Load:
-    """Clients that write growing numbers and read them back; ``written`` has each key's last acknowledged one."""
+    """Clients that write increasing numbers and read them back. ``written`` holds the last acknowledged ones."""
 
     def __init__(self, addresses: list[str]) -> None:
         self.written: dict[bytes, int] = {}
@@ -59,7 +59,7 @@ class Load:
 
 @contextmanager
 def loaded(cluster: LocalCluster) -> Iterator[Load]:
-    """Have clients write until the block ends; then see that none failed and that all is there."""
+    """Run the workload until the block exits, then assert that no operation failed and no data was lost."""
     with Client(cluster.addresses) as client:
         client.put_many({b"lasting %d" % i: b"%d" % i for i in range(KEYS)})
     load = Load(cluster.addresses)
@@ -114,7 +114,7 @@ def test_a_node_can_be_started_while_another_one_waits_for_it_to_join(tmp_path: 
 
 
 def move(cluster: LocalCluster, name: str, number: int) -> None:
-    """Have the node ``name`` run on an empty directory and the ports of the node ``number``; it asks the others in."""
+    """Configure node ``name`` to rejoin with an empty data directory and the ports of node ``number``."""
     nodes = [cluster.node(each) for each in cluster.names]
     old = cluster.node(name)
     fresh = planned_node(cluster.folder, number, int(nodes[0].client.rpartition(":")[2]))
@@ -137,7 +137,7 @@ def test_a_broken_machine_is_replaced_at_another_address_and_no_other_file_is_ed
         with loaded(cluster):
             cluster.kill("n3")
             move(cluster, "n3", 3)
-            # So that no version number is given twice.
+            # The wait ensures that no version number is reused.
             sleep(BETWEEN_STARTS_SECONDS)
             cluster.start("n3")
         give_up = monotonic() + 30
@@ -149,7 +149,7 @@ def test_a_broken_machine_is_replaced_at_another_address_and_no_other_file_is_ed
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mode", ["ap", "cp"])
-def test_a_node_given_up_while_it_was_cut_off_serves_nobody_when_it_is_back(tmp_path: Path, mode: str) -> None:
+def test_node_force_removed_during_a_partition_rejects_requests_after_heal(tmp_path: Path, mode: str) -> None:
     with local_cluster(tmp_path / "c", nodes=4, mode=mode) as cluster:
         change(cluster, "partition", "n1,n2,n3 | n4")
         refused = run_kvbus("leave", "n1", "--lost", "--connect", cluster.node("n4").client)

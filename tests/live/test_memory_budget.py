@@ -1,4 +1,4 @@
-"""An engine and its worker stay within the memory budget and a margin, with five times as much data as memory."""
+"""An engine and its worker stay within the memory budget plus a margin, with data five times the budget."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _RSS_ANON = re.compile(r"^RssAnon:\s+(\d+) kB$", re.MULTILINE)
 
 
 class Sample(NamedTuple):
-    """What the process and its children hold of their own memory at one moment, in bytes, and what it was doing."""
+    """The anonymous memory of the process and its children in bytes, and the current phase."""
 
     total: int
     process: int
@@ -37,7 +37,7 @@ class Sample(NamedTuple):
 
 
 def rss_anon_bytes(pid: int) -> int:
-    """Return a process's own memory; 0 when it has ended."""
+    """Return a process's anonymous resident memory, or 0 if it has exited."""
     try:
         found = _RSS_ANON.search(Path(f"/proc/{pid}/status").read_text(encoding="ascii"))
     except (FileNotFoundError, ProcessLookupError):
@@ -46,7 +46,6 @@ def rss_anon_bytes(pid: int) -> int:
 
 
 def take_sample(pid: int, output: Path) -> Sample:
-    """Look once."""
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
     process, below = rss_anon_bytes(pid), sum(rss_anon_bytes(int(child)) for child in children)
     lines = output.read_text(encoding="ascii").splitlines()

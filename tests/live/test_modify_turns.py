@@ -1,4 +1,4 @@
-"""Calls of ``modify`` on one key through one client take turns, and none keeps its turn for ever."""
+"""A client serializes ``modify`` calls on the same key, and no call holds the key's lock forever."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def node() -> Generator[FakeNode]:
 
 
 def add(found: list[bytes]) -> bytes:
-    """Count, where nobody else leaves a sibling."""
+    """Increment a counter, assuming that no other writer creates siblings."""
     return b"%d" % (sum(map(int, found)) + 1)
 
 
@@ -37,7 +37,7 @@ def fail(_: list[bytes]) -> bytes:
     raise KeyError("k")
 
 
-def test_threads_that_share_a_client_do_not_get_in_each_others_way(node: FakeNode) -> None:
+def test_threads_that_share_a_client_do_not_conflict(node: FakeNode) -> None:
     with Client(node.address) as client, ThreadPoolExecutor(24) as threads:
         list(threads.map(lambda _: client.modify("k", add), range(240)))
         assert client.get("k").value == b"240"
@@ -53,7 +53,7 @@ def test_tasks_that_share_a_client_change_a_key_in_the_order_of_their_calls(node
     asyncio.run(work())
 
 
-def test_a_cancelled_or_failed_task_leaves_its_turn_to_the_next(node: FakeNode) -> None:
+def test_cancelled_or_failed_task_releases_the_key(node: FakeNode) -> None:
     async def work() -> None:
         async with AsyncClient(node.address) as client:
             tasks = [asyncio.create_task(client.modify("k", add)) for _ in range(6)]
@@ -72,7 +72,7 @@ def test_a_cancelled_or_failed_task_leaves_its_turn_to_the_next(node: FakeNode) 
     asyncio.run(work())
 
 
-def test_who_waits_for_its_turn_until_the_deadline_has_written_nothing(node: FakeNode) -> None:
+def test_thread_that_times_out_waiting_for_the_key_writes_nothing(node: FakeNode) -> None:
     has_begun, may_end = Event(), Event()
 
     def slow(found: list[bytes]) -> bytes:
@@ -92,7 +92,7 @@ def test_who_waits_for_its_turn_until_the_deadline_has_written_nothing(node: Fak
         assert client.get("k").value == b"2"
 
 
-def test_a_task_that_waits_for_its_turn_until_the_deadline_has_written_nothing(node: FakeNode) -> None:
+def test_task_that_times_out_waiting_for_the_key_writes_nothing(node: FakeNode) -> None:
     async def work() -> None:
         async with AsyncClient(node.address) as client:
             await client.ping()
@@ -106,7 +106,7 @@ def test_a_task_that_waits_for_its_turn_until_the_deadline_has_written_nothing(n
     asyncio.run(work())
 
 
-def test_a_merge_function_and_a_signals_handler_may_modify_the_key_that_is_being_modified(node: FakeNode) -> None:
+def test_modify_is_reentrant_from_merge_functions_and_signal_handlers(node: FakeNode) -> None:
     with Client(node.address) as client:
 
         def modify_within(found: list[bytes]) -> bytes:
@@ -122,7 +122,7 @@ def test_a_merge_function_and_a_signals_handler_may_modify_the_key_that_is_being
         assert client.get("k").values == [b"2", b"1"]
 
 
-def test_a_child_forked_by_a_merge_function_has_no_turn_to_wait_for(node: FakeNode) -> None:
+def test_child_forked_in_a_merge_function_does_not_wait_for_the_key(node: FakeNode) -> None:
     with Client(node.address) as client:
 
         def fork(found: list[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""What a command or a test run started does not outlive it, however it ends."""
+"""Child processes never outlive the command or test run that started them, however it exits."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_temporary_clusters_nodes_and_folder_do_not_outlive_their_owner(
 
 
 @pytest.mark.parametrize("also", [(), ("forks",)], ids=["alone", "with a child"])
-def test_a_cluster_that_ends_in_order_leaves_nothing_either(also: tuple[str, ...]) -> None:
+def test_clean_exit_leaves_no_nodes_or_folder(also: tuple[str, ...]) -> None:
     begun = monotonic()
     done = subprocess.run([sys.executable, "-c", OWNER, *also], input=b"", capture_output=True, check=True)
     assert monotonic() - begun < 25, "its owner waited for a child that is none of its business"
@@ -73,7 +73,7 @@ def test_a_cluster_that_ends_in_order_leaves_nothing_either(also: tuple[str, ...
     assert done.stderr == b""
 
 
-def test_clusters_of_several_owners_at_once_do_not_meet() -> None:
+def test_concurrent_temporary_clusters_use_distinct_ports() -> None:
     with ExitStack() as owners:
         running = [
             owners.enter_context(
@@ -91,7 +91,7 @@ def test_clusters_of_several_owners_at_once_do_not_meet() -> None:
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """Let children take Ctrl-C also where this run was started in the background, which makes them ignore it."""
+    """Let children receive SIGINT, which they would ignore if this test run was started in the background."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -99,7 +99,7 @@ def interruptible() -> Iterator[None]:
 
 @pytest.mark.usefixtures("interruptible")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_campaign_that_is_stopped_shows_what_it_found(number: signal.Signals, tmp_path: Path) -> None:
+def test_interrupted_campaign_prints_partial_results(number: signal.Signals, tmp_path: Path) -> None:
     journal = tmp_path / "journal"
     command = [*TORTURE, "--resume", str(journal)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as campaign:

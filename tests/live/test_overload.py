@@ -1,4 +1,4 @@
-"""Clients that ask for more than a node can do: it goes on answering others."""
+"""An overloaded node keeps responding to other clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _overwrite(address: str, stop: Event) -> None:
 
 
 @pytest.mark.slow
-def test_nodes_that_overwrite_the_same_keys_go_on_answering(cluster: LocalCluster) -> None:
+def test_nodes_stay_responsive_under_contended_overwrites(cluster: LocalCluster) -> None:
     stop = Event()
     writers = [Thread(target=_overwrite, args=(address, stop)) for address in cluster.addresses[:2] * 2]
     for writer in writers:

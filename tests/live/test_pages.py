@@ -1,4 +1,4 @@
-"""The Python examples of the pages run, one after the other, against a cluster with keyspaces of both modes."""
+"""The documentation's Python examples run in order against a cluster with AP and CP keyspaces."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_examples_run(addresses: list[str], page: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_each_job_of_the_queue_is_done_once_also_if_a_worker_has_died(addresses: list[str]) -> None:
+def test_queue_recipe_runs_each_job_once_even_after_a_worker_dies(addresses: list[str]) -> None:
     text = (CHECKOUT / "docs/RECIPES.md").read_text(encoding="utf-8")
     opening, queue = (
         re.findall(r"```python\n(.*?)```", part, re.DOTALL)[0] for part in text.split("## A queue of jobs")

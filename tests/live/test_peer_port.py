@@ -1,4 +1,4 @@
-"""Peers' frames between live transports."""
+"""Peer frames between live transports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PATIENCE_SECONDS = 20.0
 _KIB = 1 << 10
 
 
-def test_a_tick_takes_a_bounded_number_of_bytes_from_peers_and_the_next_ones_take_the_rest() -> None:
+def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None:
     topology = loopback_topology(["n1", "n2"])
     with ExitStack() as stack:
         sender, receiver = (open_transport(topology, number, Metrics()) for number in range(2))

@@ -1,4 +1,4 @@
-"""A killed node may keep its ports for a moment: its first thread is gone while another one waits for the disk."""
+"""A killed node may briefly keep its ports if its main thread has exited while another thread waits for the disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvbus.local.ports import check_ports
 from kvbus.local.process import is_ending, is_node
 from tests.live.ports import free_base_port
 
-# The first thread ends alone; the other one holds the port until standard input is closed.
+# The main thread exits. The other thread holds the port until standard input is closed.
 _LEAVING = """
 import ctypes, socket, sys, threading
 held = socket.create_server(("127.0.0.1", int(sys.argv[1])))
@@ -39,7 +39,7 @@ def port() -> int:
 
 @pytest.fixture
 def leaving(port: int) -> Iterator[subprocess.Popen[str]]:
-    """Give a process without a first thread that listens at ``port``."""
+    """Yield a process that listens on ``port`` after its main thread has exited."""
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", _LEAVING, str(port)], stdin=pipe, stdout=pipe, text=True) as process:
         assert process.stdout is not None
@@ -48,24 +48,24 @@ def leaving(port: int) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-def test_a_process_without_its_first_thread_is_ending_until_it_has_let_go(leaving: subprocess.Popen[str]) -> None:
+def test_process_without_its_main_thread_is_ending_until_all_threads_exit(leaving: subprocess.Popen[str]) -> None:
     assert not is_node(leaving.pid, sys.executable)
     assert is_ending(leaving.pid)
     leaving.kill()
     while is_ending(leaving.pid):
         pass
-    # Nobody has collected it yet.
+    # The process is a zombie now.
     assert Path(f"/proc/{leaving.pid}").exists()
     leaving.wait()
     assert not is_ending(leaving.pid)
 
 
-def test_a_process_at_work_is_not_ending() -> None:
+def test_running_process_is_not_ending() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         assert not is_ending(process.pid)
 
 
-def test_the_end_of_a_node_is_waited_for_until_its_ports_are_free(
+def test_wait_for_end_returns_only_when_the_ports_are_free(
     leaving: subprocess.Popen[str], port: int, tmp_path: Path
 ) -> None:
     node = replace(planned_node(tmp_path, 0, port), pid=leaving.pid)

@@ -1,4 +1,4 @@
-"""A real Prometheus sees a node die and a link cut: alerts fire and clear, and every panel has something to show."""
+"""With a real Prometheus, alerts fire and clear for a dead node and for partitions, and every panel has data."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.monitoring import RULES, metrics_asked_for, need_promtool, panel_expr
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 PATIENCE_SECONDS = 60.0
-# A busy machine may well bring up others.
+# A busy machine may trigger other alerts too.
 WATCHED = ("KvbusMemberDown", "KvbusLinkDown", "KvbusQuorumFailures")
 CONFIGURATION = """
 global: {{ scrape_interval: 1s, evaluation_interval: 1s }}
@@ -33,7 +33,7 @@ scrape_configs: [{{ job_name: kvbus, static_configs: [{{ targets: {targets} }}] 
 
 
 class Prometheus:
-    """A server of the test's own, which scrapes each second and has rules that are as quick."""
+    """A private Prometheus server that scrapes every second and uses shortened alert rules."""
 
     def __init__(self, folder: Path, cluster: LocalCluster) -> None:
         folder.mkdir()
@@ -51,19 +51,18 @@ class Prometheus:
             )
 
     def close(self) -> None:
-        """End the server."""
         self._process.kill()
         self._process.wait()
 
     def ask(self, expression: str) -> list[dict[str, Any]]:
-        """Return the series that an expression had since the server began."""
+        """Return the series of an expression since the server started."""
         query = urlencode({"query": expression, "start": self._began, "end": time(), "step": 1})
         with open_here(f"http://{self._address}/api/v1/query_range?{query}", timeout=10) as answer:
             found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
         return found
 
     def firing(self) -> set[tuple[str, str]]:
-        """Return the watched alerts that fire, each with the member that it is about, if any."""
+        """Return the watched alerts that are firing, each with its member label, if any."""
         with open_here(f"http://{self._address}/api/v1/alerts", timeout=10) as answer:
             alerts = json.load(answer)["data"]["alerts"]
         return {
@@ -73,7 +72,7 @@ class Prometheus:
         }
 
     def wait_for(self, *alerts: tuple[str, str], absent: bool = False) -> set[tuple[str, str]]:
-        """Wait until all of these alerts fire, or none does; return all that fire then."""
+        """Wait until all ``alerts`` fire, or until none does if ``absent`` is set. Return the firing alerts."""
         give_up = monotonic() + PATIENCE_SECONDS
         while True:
             try:
@@ -81,14 +80,14 @@ class Prometheus:
                 if not firing & set(alerts) if absent else firing >= set(alerts):
                     return firing
             except OSError:
-                firing = set()  # It still starts.
+                firing = set()  # The server is still starting.
             assert monotonic() < give_up, f"{alerts}: {firing} fire"
             sleep(0.2)
 
 
 @contextmanager
 def load(cluster: LocalCluster) -> Iterator[None]:
-    """Write and read all the time, some of it on all copies."""
+    """Write and read continuously, partly with a strict quorum of all replicas."""
     done = Event()
 
     def work() -> None:
@@ -114,7 +113,7 @@ def load(cluster: LocalCluster) -> Iterator[None]:
         worker.join()
 
 
-def test_alerts_fire_and_clear_and_every_panel_has_an_answer(tmp_path: Path) -> None:
+def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
     need_promtool()
     dead, cut_off, link = ("KvbusMemberDown", "n3"), ("KvbusMemberDown", "n1"), ("KvbusLinkDown", "n1")
     failures = ("KvbusQuorumFailures", "")
@@ -135,7 +134,7 @@ def test_alerts_fire_and_clear_and_every_panel_has_an_answer(tmp_path: Path) -> 
                     assert dict(prometheus.wait_for(alert)).keys() <= {alert[0], failures[0]}
                     assert run_kvbus("heal", "--dir", str(cluster.folder)).returncode == 0
                     prometheus.wait_for(alert, failures, absent=True)
-                # Only what is read from tables is looked for in the block cache.
+                # Only reads from tables use the block cache.
                 assert run_kvbus("flush", "--wait", "--dir", str(cluster.folder)).returncode == 0
                 sleep(3)
             assert [each for each in panel_expressions("5s") if not prometheus.ask(each)] == []

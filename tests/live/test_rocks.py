@@ -1,4 +1,4 @@
-"""The engine over RocksDB in real processes: a cluster that is killed, and a disk that is full for a while."""
+"""The RocksDB engine in real processes: a crash of the whole cluster and a temporarily full disk."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ check(engine, refused + 1)
 """
 
 
-def test_what_a_cluster_over_rocksdb_acknowledged_survives_the_death_of_all_its_nodes(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "cluster", settings='[storage]\nengine = "rocks"\n') as cluster:
         with Client(cluster.addresses) as client:
             for reply in client.put_many([(key, b"first " + key) for key in _KEYS], w=3):
@@ -126,7 +126,7 @@ def test_what_a_cluster_over_rocksdb_acknowledged_survives_the_death_of_all_its_
 
 @pytest.fixture
 def enclosure(tmp_path: Path) -> Path:
-    """Give a folder on which a process of its own may mount a small disk."""
+    """Return a directory on which a subprocess can mount a small file system."""
     if (
         shutil.which("unshare") is None
         or subprocess.run([*_ENTER, "true"], capture_output=True, check=False).returncode

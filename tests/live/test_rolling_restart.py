@@ -1,4 +1,4 @@
-"""Nodes restarted one after the other, each waited for by /readyz: no client notices."""
+"""A rolling restart that waits for each node's /readyz is invisible to clients."""
 
 import threading
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Nodes die by SIGKILL under concurrent writes; nothing that was acknowledged by two replicas is gone afterwards."""
+"""Writes acknowledged by two replicas survive when nodes are killed with SIGKILL under concurrent load."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ LASTING_KEYS = 5
 FRESH_KEYS_A_ROUND = 5
 GETS = 1500
 P99_BOUND_MS = 100.0
-# One after the other, gets that wait hide in the percentile: the one that the blow meets must be quick as well.
+# With sequential gets, a single stall does not show in the percentile, so the maximum is bounded too.
 MAX_BOUND_MS = 400.0
 
 
 class KeyHistory:
-    """What became of the puts of one key by its only writer; ``sent`` numbers them from 1."""
+    """The outcomes of the puts of one key by its only writer. ``sent`` numbers the puts from 1."""
 
     def __init__(self, key: bytes) -> None:
         self.key = key
@@ -36,7 +36,7 @@ class KeyHistory:
         self.unknown: set[int] = set()
 
     def write(self, client: Client) -> str:
-        """Put the next value with the context of the last acknowledged put; return what became of it."""
+        """Put the next value with the context of the last acknowledged put, and return the outcome."""
         self.sent += 1
         number = self.sent
         try:
@@ -54,10 +54,10 @@ class KeyHistory:
         return self.key + b" %d" % number
 
     def check(self, values: list[bytes]) -> None:
-        """Compare what was read with two replicas: the last acknowledged put, or one that replaced it, must be there.
+        """Assert that a read from two replicas contains the last acknowledged put or a later one.
 
-        Beside it only puts of unknown outcome may be served: what was refused was never written, and what an
-        acknowledged put covered is gone.
+        Any other value must come from a put with an unknown outcome. Rejected puts were never written, and values
+        covered by an acknowledged put have been replaced.
         """
         numbers = sorted(int(value.removeprefix(self.key + b" ")) for value in values)
         told = f"{self.key!r}: read {numbers}, acknowledged {self.acknowledged}, unknown {sorted(self.unknown)}"
@@ -68,9 +68,9 @@ class KeyHistory:
 
 
 class Writer:
-    """One thread that overwrites its own keys through any node until told to stop.
+    """A thread that overwrites its own keys through any node until it is stopped.
 
-    Some keys are written in all rounds, some only in one: those must last through the later deaths of all nodes.
+    Some keys are written in every round. Others are written in one round only and must survive all later kills.
     """
 
     def __init__(self, addresses: list[str], name: int) -> None:
@@ -82,7 +82,7 @@ class Writer:
         self._client = Client(addresses, deadline_ms=2000)
 
     def run(self, stop: Event) -> None:
-        """Write until ``stop`` is set; what goes wrong is kept for the test to raise."""
+        """Write until ``stop`` is set. Store any exception for the test to raise."""
         self._add_keys(FRESH_KEYS_A_ROUND)
         current = self.histories[:LASTING_KEYS] + self.histories[-FRESH_KEYS_A_ROUND:]
         try:
@@ -93,7 +93,6 @@ class Writer:
             self.error = error
 
     def close(self) -> None:
-        """Close the client."""
         self._client.close()
 
     def _add_keys(self, count: int) -> None:
@@ -159,7 +158,7 @@ def test_acknowledged_writes_survive_fifty_kills(cluster: LocalCluster) -> None:
 
 @pytest.fixture(scope="module")
 def quiet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Run a cluster whose nodes have seen no others' workload, and of which the last test kills one."""
+    """Run a cluster that no other module's workload has touched. The last test kills one of its nodes."""
     with local_cluster(tmp_path_factory.mktemp("quiet") / "cluster") as running:
         yield running
 
@@ -169,7 +168,7 @@ def _percentile(sorted_ms: list[float], share: float) -> float:
 
 
 def _measure(cluster: LocalCluster, blow: signal.Signals) -> list[float]:
-    """Return the times in ms of sequential gets from the blow to n3 on, in order."""
+    """Send the signal ``blow`` to n3 and return the latencies in ms of the sequential gets that follow."""
     keys = [b"tail-%d-%d" % (blow, number) for number in range(50)]
     times_ms: list[float] = []
     cluster.restore()
@@ -199,7 +198,7 @@ def _assert_quick(what: str, times_ms: list[float]) -> None:
 
 
 @pytest.mark.slow
-def test_reads_stay_quick_when_a_replica_hangs(quiet: LocalCluster) -> None:
+def test_reads_stay_fast_when_a_replica_hangs(quiet: LocalCluster) -> None:
     try:
         _assert_quick("n3 stopped at the first", _measure(quiet, signal.SIGSTOP))
     finally:
@@ -207,6 +206,6 @@ def test_reads_stay_quick_when_a_replica_hangs(quiet: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_reads_stay_quick_when_a_replica_dies(quiet: LocalCluster) -> None:
-    """The blow is inside the measurement; the process is gone before anybody has told n1."""
+def test_reads_stay_fast_when_a_replica_dies(quiet: LocalCluster) -> None:
+    """The measurement includes the kill, so it covers the time before n1 detects the failure."""
     _assert_quick("n3 killed at the first", _measure(quiet, signal.SIGKILL))

@@ -1,4 +1,8 @@
-"""SIGTERM: take nothing new, finish what is under way, sync, hand the epoch lease on, end with 0."""
+"""Graceful shutdown on SIGTERM.
+
+The node rejects new requests, finishes those in flight, fsyncs, saves its epoch lease for the next start and exits with
+status 0.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,14 @@ LOAD = 2000
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Give a cluster of one node that has run and was stopped."""
+    """Yield a single-node cluster that has run and was stopped."""
     with local_cluster(tmp_path_factory.mktemp("stopped") / "cluster", nodes=1) as running:
         running.stop("n1")
         yield running
 
 
 def _clock_and_epochs(cluster: LocalCluster, key: str) -> tuple[object, list[int]]:
-    """Return the key's clock and the epochs behind it, as the command line prints them."""
+    """Return the key's clock and the epochs of its versions, as the CLI prints them."""
     told = run_kvbus("get", key, "--connect", cluster.node("n1").client, "-o", "json", "--debug")
     assert told.returncode == 0, told.stderr
     printed = json.loads(told.stdout)
@@ -44,7 +48,7 @@ def _overwrite(cluster: LocalCluster, key: bytes) -> None:
         assert wire.code(op="put", key=key, value=b"v", w=3, **more) == "ok"
 
 
-def test_a_stop_under_load_loses_nothing_that_was_acknowledged(cluster: LocalCluster) -> None:
+def test_stop_under_load_loses_no_acknowledged_write(cluster: LocalCluster) -> None:
     acknowledged: list[int] = []
     refused: set[str] = set()
     said_before = len(cluster.log("n1"))
@@ -60,7 +64,7 @@ def test_a_stop_under_load_loses_nothing_that_was_acknowledged(cluster: LocalClu
         for number in range(LOAD):
             wire.send(id=number, op="put", key=b"stop-%d" % number, value=b"%d" % number, w=2)
             if number == LOAD // 2:
-                listen_once()  # The node is at work, not only about to be.
+                listen_once()  # Wait until the node is really processing requests.
                 cluster.signal("n1", signal.SIGTERM)
         is_running = True
         while is_running:
@@ -77,7 +81,7 @@ def test_a_stop_under_load_loses_nothing_that_was_acknowledged(cluster: LocalClu
     print(f"{len(acknowledged)} of {LOAD} puts were acknowledged around the stop")
 
 
-def test_requests_that_wait_for_their_turn_at_a_stop_are_answered(cluster: LocalCluster) -> None:
+def test_queued_requests_are_answered_during_shutdown(cluster: LocalCluster) -> None:
     count, keys = 6000, [b"waiting-%d" % number for number in range(64)]
     with cluster.connect("n1") as wire:
         for number in range(count):
@@ -94,7 +98,7 @@ def test_requests_that_wait_for_their_turn_at_a_stop_are_answered(cluster: Local
     cluster.start("n1")
 
 
-def test_a_clean_restart_goes_on_with_its_version_epoch_and_a_crash_does_not(cluster: LocalCluster) -> None:
+def test_clean_restart_keeps_the_version_epoch_and_a_crash_does_not(cluster: LocalCluster) -> None:
     for _ in range(2):
         _overwrite(cluster, b"hold")
     clock, (epoch,) = _clock_and_epochs(cluster, "hold")
@@ -111,12 +115,12 @@ def test_a_clean_restart_goes_on_with_its_version_epoch_and_a_crash_does_not(clu
     assert first == epoch < second
 
 
-def test_a_log_that_was_cut_after_a_clean_stop_ends_the_hold(cluster: LocalCluster) -> None:
+def test_log_truncated_after_a_clean_stop_forces_a_new_epoch(cluster: LocalCluster) -> None:
     for _ in range(2):
         _overwrite(cluster, b"cut")
     _, (epoch,) = _clock_and_epochs(cluster, "cut")
     cluster.stop("n1")
-    # The seal has 29 bytes, and what stands before it is the newest batch.
+    # The seal is 29 bytes long, so this also truncates the last batch before it.
     newest = max(Path(cluster.node("n1").data_dir).glob("log-*"))
     os.truncate(newest, newest.stat().st_size - 40)
     said_before = len(cluster.log("n1"))
@@ -141,7 +145,7 @@ def test_a_second_process_on_one_data_directory_is_refused(cluster: LocalCluster
         assert wire.code(op="put", key=b"first", value=b"v") == "ok"
 
 
-def test_a_node_ends_when_its_data_directory_is_moved(tmp_path: Path) -> None:
+def test_node_exits_when_its_data_directory_is_moved(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "cluster", nodes=1) as running:
         data = Path(running.node("n1").data_dir)
         data.rename(data.with_name("moved"))
@@ -152,7 +156,7 @@ def test_a_node_ends_when_its_data_directory_is_moved(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("purpose", ["client", "peer", "gossip", "http"])
-def test_a_taken_port_is_named(stopped: LocalCluster, purpose: str) -> None:
+def test_port_in_use_is_reported(stopped: LocalCluster, purpose: str) -> None:
     port = int(str(getattr(stopped.node("n1"), purpose)).rpartition(":")[2])
     with taken(port):
         node = _node_process(stopped, "n1")
@@ -164,7 +168,7 @@ def test_a_taken_port_is_named(stopped: LocalCluster, purpose: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_the_exit_code_is_0_for_both_signals(stopped: LocalCluster, number: signal.Signals) -> None:
-    # The starts that were refused above have left nothing in the way of this one.
+    # The failed starts in the previous test must not prevent this one.
     node = subprocess.Popen(
         [sys.executable, "-m", "kvbus", "node", "--config", stopped.node("n1").config],
         env=environment(),
@@ -183,10 +187,10 @@ def test_the_exit_code_is_0_for_both_signals(stopped: LocalCluster, number: sign
     assert node.wait(10) == 0
 
 
-def test_what_is_under_way_is_finished_before_the_end_and_nothing_new_is_taken(cluster: LocalCluster) -> None:
-    """A write that demands a hanging replica keeps the node draining until that replica wakes.
+def test_shutdown_finishes_in_flight_requests_and_rejects_new_ones(cluster: LocalCluster) -> None:
+    """A write that requires a hung replica keeps the node draining until that replica resumes.
 
-    All happens within the 1.5 s in which the links' heartbeats have not yet given the hanging node up.
+    The test runs within the 1.5 s before the heartbeats to the hung node time out.
     """
     hanging, stopping = cluster.pid("n3"), cluster.pid("n1")
     with cluster.connect("n1") as wire, cluster.connect("n1") as other:
@@ -216,9 +220,9 @@ def test_what_is_under_way_is_finished_before_the_end_and_nothing_new_is_taken(c
 
 
 @pytest.mark.parametrize("way", ["kill", "stop"])
-def test_a_node_ends_on_a_disk_that_has_no_room_to_note_it(stopped: LocalCluster, way: str) -> None:
+def test_stop_and_kill_succeed_when_cluster_json_cannot_be_written(stopped: LocalCluster, way: str) -> None:
     stopped.command("start", "n1")
-    # In the way of the file that takes the place of cluster.json, as a full disk is.
+    # A directory blocks the temporary file for cluster.json, which simulates a full disk.
     (stopped.folder / "cluster.json.new").mkdir()
     try:
         told = run_kvbus("cluster", way, "n1", "--dir", str(stopped.folder))

@@ -1,4 +1,4 @@
-"""The storage benchmark with real stores: each keeps what it is given, and the smoke test runs to its end."""
+"""The storage benchmark with real stores: each store returns the written data, and the smoke test completes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ READERS = [system for system in SYSTEMS.values() if system.reads and system.miss
 
 
 @pytest.mark.parametrize("system", READERS, ids=lambda system: system.name)
-def test_a_store_keeps_what_it_is_given(system: System, tmp_path: Path) -> None:
+def test_store_returns_the_written_data(system: System, tmp_path: Path) -> None:
     store = system.open(tmp_path, WORKLOAD)
     try:
         keys, values = stored_keys(WORKLOAD.keys), Values(WORKLOAD.value_bytes)
@@ -40,7 +40,7 @@ def test_a_store_keeps_what_it_is_given(system: System, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "system", [SYSTEMS["lsm"], SYSTEMS["append"], SYSTEMS["sqlite"]], ids=lambda system: system.name
 )
-def test_a_trial_finds_no_wrong_answer_and_at_least_what_was_put_on_the_disk(system: System, tmp_path: Path) -> None:
+def test_trial_has_no_errors_and_an_amplification_of_at_least_one(system: System, tmp_path: Path) -> None:
     found = run(system, WORKLOAD, tmp_path)
     assert found.amplification is not None
     assert found.amplification.written is None or found.amplification.written >= 1

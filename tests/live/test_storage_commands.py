@@ -25,7 +25,7 @@ def states(found: dict[str, Any]) -> dict[str, str]:
     return {each["node"]: each["state"] for each in found["nodes"]}
 
 
-def test_all_nodes_flush_what_is_in_memory_and_then_compact_it(unharmed_cluster: LocalCluster) -> None:
+def test_flush_and_compact_run_on_all_nodes(unharmed_cluster: LocalCluster) -> None:
     for value in (b"v", b"w"):
         write(unharmed_cluster, "n1", 100, value)
         flushed = kvbus(unharmed_cluster, "flush", "--wait", "--timeout", "60")
@@ -42,11 +42,11 @@ def test_all_nodes_flush_what_is_in_memory_and_then_compact_it(unharmed_cluster:
         assert node["after"]["engine_level0_depth"] == 0
         assert node["after"]["engine_compactions"] > node["before"]["engine_compactions"]
     with unharmed_cluster.connect("n2") as wire:
-        # Blind puts are siblings, and all copies have both.
+        # Blind puts create siblings, and every replica has both.
         assert wire.ask(op="get", key=b"storage 7", r=3)["values"] == [b"v", b"w"]
 
 
-def test_one_node_is_told_alone_and_answers_before_it_is_done(unharmed_cluster: LocalCluster) -> None:
+def test_flush_can_target_one_node_and_returns_without_waiting(unharmed_cluster: LocalCluster) -> None:
     write(unharmed_cluster, "n1", 10)
     begun = kvbus(unharmed_cluster, "flush", "n2")
     assert states(begun) == {"n2": "begun"}
@@ -59,7 +59,7 @@ def test_one_node_is_told_alone_and_answers_before_it_is_done(unharmed_cluster: 
     assert "done after" in drawn.stdout
 
 
-def test_a_node_that_does_not_run_is_named_and_the_others_flush(cluster: LocalCluster) -> None:
+def test_stopped_node_is_reported_and_the_others_flush(cluster: LocalCluster) -> None:
     cluster.stop("n3")
     found = kvbus(cluster, "flush", "--wait", code=1)
     assert states(found) == {"n1": "done", "n2": "done"}

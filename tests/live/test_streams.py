@@ -1,4 +1,4 @@
-"""Commands whose standard streams are closed, full or no longer read: one line at most, and no traceback."""
+"""Commands with closed, full or unread standard streams print at most one error line and no traceback."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NO_INPUT = "kvbus: standard input is closed; give the command some, or name a va
 
 
 def said(cluster: LocalCluster, command: str, *, unbuffered: str = "") -> tuple[int, str]:
-    """Run a line of shell; return its exit code and what came on standard error."""
+    """Run a shell command and return its exit code and standard error."""
     settings = {**environment(), "KVBUS_DIR": str(cluster.folder), "PYTHONUNBUFFERED": unbuffered}
     done = subprocess.run(["bash", "-c", command], env=settings, stderr=subprocess.PIPE, text=True, check=False)
     return done.returncode, done.stderr
@@ -24,7 +24,7 @@ def said(cluster: LocalCluster, command: str, *, unbuffered: str = "") -> tuple[
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("command", ["status", "scan -o json", "cluster --help"])
-def test_a_full_disk_behind_the_output_is_named(cluster: LocalCluster, command: str, unbuffered: str) -> None:
+def test_full_disk_on_standard_output_is_reported(cluster: LocalCluster, command: str, unbuffered: str) -> None:
     assert said(cluster, f"{KVBUS} {command} >/dev/full", unbuffered=unbuffered) == (1, FULL)
 
 
@@ -33,6 +33,6 @@ def test_a_closed_standard_input_is_not_taken_for_an_empty_value(cluster: LocalC
     assert said(cluster, f"{KVBUS} get streams-empty >&-")[0] == 3
 
 
-def test_output_that_nobody_reads_any_more_is_no_error_to_tell(cluster: LocalCluster) -> None:
+def test_closed_standard_output_is_not_an_error(cluster: LocalCluster) -> None:
     assert said(cluster, f"{KVBUS} cluster status | true") == (0, "")
     assert said(cluster, f"{KVBUS} status >&-") == (0, "")

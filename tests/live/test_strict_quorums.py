@@ -1,4 +1,4 @@
-"""What PROTOCOL.md promises about contexts, demands, cursors, receipts, explain and large batches, word by word."""
+"""Conformance with PROTOCOL.md for contexts, strict quorums, cursors, receipts, explain and large batches."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _entry(server: int, epoch: int, counter: int) -> bytes:
     return pack("<IQQ", server, epoch, counter)
 
 
-def test_a_context_that_is_none_is_refused_and_nothing_is_written(wire: WireSocket) -> None:
+def test_invalid_context_is_rejected_and_nothing_is_written(wire: WireSocket) -> None:
     random = Random(SEED)
     ctx = cast("bytes", wire.ask(op="put", key=b"ctx", value=b"kept")["ctx"])
     wrong = [ctx[:size] for size in range(1, len(ctx))] + [ctx + b"\x00", b"\x02" + ctx[1:], ctx + ctx[5:]]
@@ -62,8 +62,8 @@ def test_a_context_that_is_none_is_refused_and_nothing_is_written(wire: WireSock
     assert _values(wire, b"ctx-2") == [b"good"]
 
 
-def test_a_foreign_context_hides_nothing_that_is_written_later(wire: WireSocket) -> None:
-    """It may name dots that this key never had; the put that carries it, and later ones, must stay readable."""
+def test_foreign_context_does_not_hide_later_writes(wire: WireSocket) -> None:
+    """A foreign context may name dots that the key never had. Its put and later puts must stay readable."""
     others = [cast("bytes", wire.ask(op="put", key=b"other-%d" % n, value=b"o")["ctx"]) for n in range(3)]
     elsewhere = b"\x01\x01\x00\x00\x00" + _entry(77, 1 << 50, 9)
     for number, foreign in enumerate([*others, elsewhere]):
@@ -75,7 +75,7 @@ def test_a_foreign_context_hides_nothing_that_is_written_later(wire: WireSocket)
         assert _values(wire, key) == [b"third"]
 
 
-def test_demands_over_the_number_of_replicas_are_refused_before_anything_happens(wire: WireSocket) -> None:
+def test_quorum_above_the_replication_factor_is_rejected_without_effect(wire: WireSocket) -> None:
     for op, option, more in (
         *(("put", name, {"value": b"v"}) for name in ("w", "pw")),
         *(("get", name, {}) for name in ("r", "pr")),
@@ -113,7 +113,7 @@ def test_a_key_expires(wire: WireSocket) -> None:
     assert wire.code(op="delete", key=b"brief", ttl_ms=1) == "bad_request"
 
 
-def test_cursors_of_nobody_are_refused_or_end_well(wire: WireSocket) -> None:
+def test_arbitrary_cursors_are_rejected_or_handled_safely(wire: WireSocket) -> None:
     random = Random(SEED)
     assert wire.code(op="scan", cursor=b"") == "bad_request"
     assert wire.code(op="scan", cursor=b"\x00") == "bad_request"
@@ -152,8 +152,8 @@ def test_explain_and_receipts_are_refused_where_they_would_be_ignored(wire: Wire
         assert receipt.keys() == {"mode", "node", "epoch", "acks", "primary", "hinted", "replicas", "guarantee"}
 
 
-def test_explain_tells_each_key_its_own_way(wire: WireSocket) -> None:
-    """Gets that arrive together are one batch inside the node; what is told of one must not be another's."""
+def test_explain_is_correct_for_each_key_of_a_batch(wire: WireSocket) -> None:
+    """The node batches gets that arrive together, but each reply must explain its own key."""
     keys = {wire.send(op="get", key=b"way-%d" % number, explain=True): b"way-%d" % number for number in range(200)}
     for _ in range(len(keys)):
         reply = wire.receive()
@@ -185,15 +185,15 @@ def wave_of(number: int) -> dict[str, object]:
     return {"op": "mput", "keys": keys, "values": [b"x" * 10_240] * 1024, "w": 3, "deadline_ms": 30_000}
 
 
-def test_batches_that_arrive_together_do_not_break_a_link(cluster: LocalCluster) -> None:
-    """Eight clients write, then read, 10 MB each at once: more than one peer frame may hold."""
+def test_concurrent_large_batches_do_not_break_a_peer_link(cluster: LocalCluster) -> None:
+    """Eight clients concurrently write and then read 10 MB each, which exceeds the size of a peer frame."""
     lost_before = [cluster.metric(name, "kvbus_links_lost_total") for name in cluster.names]
     writers = [cluster.connect("n1") for _ in range(8)]
     try:
         for number, writer in enumerate(writers):
             writer.send(**wave_of(number))
         for number, writer in enumerate(writers):
-            # On a fast machine more arrives at once than a node lets wait; what it refuses comes again.
+            # On a fast machine the requests overflow the node's queue, so rejected ones are retried.
             while code_of(reply := writer.receive(40)) == "overloaded":
                 sleep(0.1)
                 writer.send(**wave_of(number))

@@ -15,7 +15,7 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, run_kvbus
 
 
-def test_a_hanging_node_does_not_hold_up_the_others(cluster: LocalCluster) -> None:
+def test_hung_node_does_not_block_the_display_of_other_nodes(cluster: LocalCluster) -> None:
     cluster.signal("n2", signal.SIGSTOP)
     try:
         shown = run_kvbus("top", "--dir", str(cluster.folder))
@@ -30,7 +30,7 @@ def test_a_hanging_node_does_not_hold_up_the_others(cluster: LocalCluster) -> No
 
 
 @pytest.mark.parametrize("end", [b"q", b"\x03"])
-def test_q_and_ctrl_c_end_it_and_leave_the_terminal_as_it_was(cluster: LocalCluster, end: bytes) -> None:
+def test_q_and_ctrl_c_exit_and_restore_the_terminal(cluster: LocalCluster, end: bytes) -> None:
     command = ["setsid", "--ctty", sys.executable, "-m", "kvbus", "top", "--connect", cluster.addresses[0]]
     ours, its = os.openpty()
     settings = {**environment(), "TERM": "xterm", "COLUMNS": "80", "LINES": "24"}

@@ -20,7 +20,7 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster
 
 
-def test_a_blocking_watch_tells_what_there_is_and_what_changes(unharmed_cluster: LocalCluster) -> None:
+def test_blocking_watch_yields_existing_keys_and_then_changes(unharmed_cluster: LocalCluster) -> None:
     with Client(unharmed_cluster.addresses) as client:
         client.put("watch/a", "1")
         changes = client.watch("watch/")
@@ -38,7 +38,7 @@ def test_a_blocking_watch_tells_what_there_is_and_what_changes(unharmed_cluster:
             next(Client(unharmed_cluster.addresses, keyspace="nowhere").watch())
 
 
-def test_a_watch_takes_long_beats_and_refuses_long_prefixes(unharmed_cluster: LocalCluster) -> None:
+def test_watch_accepts_long_heartbeat_intervals_and_rejects_long_prefixes(unharmed_cluster: LocalCluster) -> None:
     with Client(unharmed_cluster.addresses, deadline_ms=600_000) as client:
         client.put("beat/a", "1")
         changes = client.watch("beat/", beat_s=inf)
@@ -49,7 +49,7 @@ def test_a_watch_takes_long_beats_and_refuses_long_prefixes(unharmed_cluster: Lo
             next(client.watch("x" * 1025))
 
 
-def test_a_forked_process_has_to_watch_anew(unharmed_cluster: LocalCluster) -> None:
+def test_inherited_watch_raises_in_a_forked_child(unharmed_cluster: LocalCluster) -> None:
     with Client(unharmed_cluster.addresses) as client:
         client.put("fork/a", "1")
         changes = client.watch("fork/")
@@ -68,7 +68,7 @@ def test_a_forked_process_has_to_watch_anew(unharmed_cluster: LocalCluster) -> N
 
 
 @pytest.mark.long
-def test_a_watch_goes_on_at_another_node(cluster: LocalCluster) -> None:
+def test_watch_fails_over_to_another_node(cluster: LocalCluster) -> None:
     async def main() -> dict[bytes, bytes | None]:
         known: dict[bytes, bytes | None] = {}
         async with AsyncClient(cluster.addresses) as client:

@@ -1,4 +1,4 @@
-"""Nobody is logged out of a web application while the nodes that keep its sessions die and come back in turn."""
+"""Web application sessions survive while the nodes that store them are killed and restarted in turn."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvbus.contrib.cachelib import KvbusCache
 VISITORS = 4
 PAUSE_SECONDS = 0.05
 Visit = Callable[[str], str]
-"""Asks for a page as one visitor; returns its text."""
+"""Requests a page as one visitor and returns its text."""
 
 
 def django_shop(cluster: LocalCluster) -> Callable[[], Visit]:
@@ -79,7 +79,7 @@ def flask_shop(cluster: LocalCluster) -> Callable[[], Visit]:
 
 
 @pytest.mark.slow
-def test_nobody_is_logged_out_while_nodes_die(cluster: LocalCluster) -> None:
+def test_sessions_survive_node_failures(cluster: LocalCluster) -> None:
     over = Event()
     seen: dict[str, list[str]] = {}
 

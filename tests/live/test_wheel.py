@@ -1,4 +1,4 @@
-"""The code under test is the one that this run claims to test: the checkout's, or the installed wheel's."""
+"""Check that this run imports the intended code, from either the checkout or the installed wheel."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _home(package: str) -> Path:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_each_package_comes_from_where_this_run_says(package: str) -> None:
+def test_each_package_is_imported_from_the_expected_location(package: str) -> None:
     installed = Path(sysconfig.get_path("purelib")).resolve()
     checkout = Path(__file__).resolve().parents[2]
     if FROM_WHEEL:
@@ -36,21 +36,21 @@ def test_each_package_comes_from_where_this_run_says(package: str) -> None:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_each_package_says_that_it_is_typed(package: str) -> None:
+def test_each_package_has_a_py_typed_marker(package: str) -> None:
     assert (files(package) / "py.typed").is_file()
 
 
 @pytest.mark.parametrize(
     "file", ["kvbus/wire/PROTOCOL.md", "kvbus_storage/FORMATS.md", "kvbus/cli/cluster/init/kvbus.service"]
 )
-def test_what_is_no_code_lies_beside_it(file: str) -> None:
+def test_data_files_are_packaged(file: str) -> None:
     package, *rest = file.split("/")
     assert files(package).joinpath(*rest).is_file()
 
 
-if FROM_WHEEL:  # A bare checkout is no installed distribution.
+if FROM_WHEEL:  # A plain checkout is not an installed distribution.
 
-    def test_the_distribution_and_the_package_tell_one_version() -> None:
+    def test_distribution_and_package_versions_match() -> None:
         assert version("kvbus") == kvbus.__version__
 
     def test_the_command_the_plugins_and_the_pytest_plugin_can_be_loaded() -> None:

@@ -1,4 +1,4 @@
-"""A wrong setting, port or data directory ends a start in one clear line that names the fix."""
+"""An invalid setting, port or data directory aborts the start with a one-line error that names the fix."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def config(folder: Path, *, name: str = "n1", cluster: str = "one", data: str = 
 
 
 def complaint(*arguments: str) -> str:
-    """Run a command that must fail with exit code 1; return its one line."""
+    """Run a command that must exit with status 1, and return its one-line error."""
     done = run_kvbus(*arguments)
     assert done.returncode == 1, done.stdout + done.stderr
     lines = [line for line in done.stderr.splitlines() if line.startswith("kvbus: ")]
@@ -38,7 +38,7 @@ def complaint(*arguments: str) -> str:
 
 
 def run_until_ready(path: Path) -> None:
-    """Run a node in the foreground until it serves, then let it drain; it must end by itself with 0."""
+    """Run a node in the foreground until it is serving, then send SIGTERM and assert that it exits with 0."""
     node = subprocess.Popen(
         [sys.executable, "-m", "kvbus", "node", "--config", str(path)],
         env=environment(),
@@ -62,7 +62,7 @@ def data(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def used_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Give the data directory of a node n1 of a cluster named one, which has run and ended."""
+    """Return the used data directory of the stopped node n1 of a cluster named "one"."""
     folder = tmp_path_factory.mktemp("used") / "data"
     folder.mkdir()
     run_until_ready(config(folder.parent))
@@ -70,7 +70,7 @@ def used_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("command", ["node", "check-config"])
-def test_an_unknown_key_is_named_with_the_one_that_was_meant(tmp_path: Path, command: str) -> None:
+def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path, command: str) -> None:
     path = config(tmp_path, more="partitons = 64\n")
     told = complaint(command, "--config", str(path))
     assert told == f"{path}: [cluster] partitons: unknown key partitons; did you mean partitions?"
@@ -82,14 +82,14 @@ def test_an_unknown_variable_is_named(data: Path, monkeypatch: pytest.MonkeyPatc
     assert told == "KVBUS_CLUSTER__PARTITONS in the environment: unknown key partitons; did you mean partitions?"
 
 
-def test_a_missing_data_directory_is_named_with_the_command_that_makes_it(tmp_path: Path) -> None:
+def test_missing_data_directory_error_suggests_mkdir(tmp_path: Path) -> None:
     told = complaint("node", "--config", str(config(tmp_path, data="nowhere")))
     assert "data_dir" in told
     assert told.endswith(f"else create it: mkdir -p {tmp_path / 'nowhere'}")
 
 
 @pytest.mark.parametrize(("offset", "key"), [(0, "client"), (1, "peer"), (2, "gossip"), (3, "http")])
-def test_a_taken_port_is_named(data: Path, offset: int, key: str) -> None:
+def test_port_in_use_is_reported(data: Path, offset: int, key: str) -> None:
     path = config(data.parent)
     base = int(path.read_text().partition('client = "tcp://127.0.0.1:')[2].partition('"')[0])
     with taken(base + offset):
@@ -109,7 +109,7 @@ def test_another_clusters_data_directory_is_refused(used_data: Path) -> None:
     assert told == f"{used_data} belongs to cluster 'one', not 'two'; correct [cluster] name or [node] data_dir"
 
 
-def test_a_directory_of_something_else_is_refused(data: Path) -> None:
+def test_directory_with_unrelated_files_is_refused(data: Path) -> None:
     (data / "holiday.jpg").write_bytes(b"")
     told = complaint("node", "--config", str(config(data.parent)))
     assert "give the node its own data directory or an empty one" in told
@@ -121,7 +121,7 @@ def test_a_directory_that_is_in_use_is_refused(unharmed_cluster: LocalCluster, t
     assert told.startswith(f"{in_use} is used by another process")
 
 
-def test_a_mode_that_is_not_there_is_refused_plainly(data: Path) -> None:
+def test_unknown_mode_is_rejected(data: Path) -> None:
     path = config(data.parent, more='[keyspaces.ledger]\nmode = "ca"\n')
     assert complaint("node", "--config", str(path)).endswith("no mode 'ca' is installed; choose one of: ap, cp")
 
@@ -135,7 +135,7 @@ def test_cluster_up_names_the_taken_port_and_leaves_nothing_behind(tmp_path: Pat
 
 
 @pytest.mark.long
-def test_settings_that_a_stopped_cluster_does_not_start_with_are_forgotten(tmp_path: Path) -> None:
+def test_failed_cluster_up_restores_the_previous_settings(tmp_path: Path) -> None:
     folder, other = tmp_path / "c", tmp_path / "other.toml"
     other.write_text("[cluster]\npartitions = 8\n")
     place = ("--dir", str(folder))
@@ -153,7 +153,7 @@ def test_settings_that_a_stopped_cluster_does_not_start_with_are_forgotten(tmp_p
         run_kvbus("cluster", "down", *place)
 
 
-def test_a_cluster_folder_that_is_a_file_or_a_link_to_nothing_is_named(tmp_path: Path) -> None:
+def test_cluster_folder_that_is_a_file_or_dangling_link_is_reported(tmp_path: Path) -> None:
     file, link = tmp_path / "c", tmp_path / "link"
     file.write_text("a file")
     link.symlink_to(tmp_path / "nothing")
@@ -162,7 +162,7 @@ def test_a_cluster_folder_that_is_a_file_or_a_link_to_nothing_is_named(tmp_path:
             assert complaint("cluster", command, "--dir", str(path)) == f"{path} is no folder; choose another --dir"
 
 
-def test_cluster_up_blames_the_extra_file_for_its_keys(tmp_path: Path) -> None:
+def test_cluster_up_names_the_extra_file_for_its_invalid_settings(tmp_path: Path) -> None:
     extra = tmp_path / "extra.toml"
     for text, problem in (
         ("[keyspaces.default]\nreads = 1\n", "[keyspaces.default] reads: unknown key reads"),
@@ -176,7 +176,7 @@ def test_cluster_up_blames_the_extra_file_for_its_keys(tmp_path: Path) -> None:
         assert not (tmp_path / "c" / "n1").exists()
 
 
-def test_a_node_that_ends_while_the_cluster_starts_is_told_with_its_last_words(tmp_path: Path) -> None:
+def test_node_that_exits_during_cluster_up_is_reported_with_its_error(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     (folder / "n2" / "data").mkdir(parents=True)
     (folder / "n2" / "data" / "holiday.jpg").write_bytes(b"")
@@ -187,7 +187,7 @@ def test_a_node_that_ends_while_the_cluster_starts_is_told_with_its_last_words(t
 
 
 @pytest.mark.long
-def test_an_emptied_node_is_filled_and_the_directory_that_it_replaced_is_refused(tmp_path: Path) -> None:
+def test_emptied_node_is_rebuilt_and_its_old_directory_is_refused(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     place = ("--dir", str(folder))
     try:
@@ -197,7 +197,7 @@ def test_an_emptied_node_is_filled_and_the_directory_that_it_replaced_is_refused
         data = folder / "n2" / "data"
         data.rename(folder / "elsewhere")
         data.mkdir()
-        # As the node has just begun for the first time, its next directory may come a quarter of a minute too soon.
+        # The node's first start was recent, so peers may reject its new data directory for up to 15 seconds.
         assert any(run_kvbus("cluster", "start", "n2", *place).returncode == 0 for _ in range(5))
         assert any(run_kvbus("get", "k", "--r", "2", *place).returncode == 0 for _ in range(50)), "not filled"
         assert not run_kvbus("cluster", "stop", "n2", *place).returncode
@@ -209,17 +209,17 @@ def test_an_emptied_node_is_filled_and_the_directory_that_it_replaced_is_refused
         run_kvbus("cluster", "down", *place)
 
 
-def test_a_folder_without_a_cluster_is_named_with_the_command_that_makes_one(tmp_path: Path) -> None:
+def test_folder_without_a_cluster_suggests_cluster_up(tmp_path: Path) -> None:
     for command in (("get", "k"), ("cluster", "status"), ("cluster", "down")):
         assert complaint(*command, "--dir", str(tmp_path)).endswith(f"make one: kvbus cluster up --dir {tmp_path}")
 
 
-def test_a_damaged_cluster_file_is_named(tmp_path: Path) -> None:
+def test_corrupt_cluster_json_is_reported(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{")
     assert str(tmp_path / "cluster.json") in complaint("cluster", "status", "--dir", str(tmp_path))
 
 
-def test_a_right_configuration_is_printed_whole(tmp_path: Path) -> None:
+def test_check_config_prints_the_effective_configuration(tmp_path: Path) -> None:
     done = run_kvbus("check-config", "--config", str(config(tmp_path)), "-o", "json")
     assert done.returncode == 0
     effective = json.loads(done.stdout)

@@ -1,4 +1,4 @@
-"""Live transports: gossip finds the one receiver that its topic names, and refused requests are counted."""
+"""Live transports: gossip reaches only the receiver named by its topic, and rejected requests are counted."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
 from tests.live.transports import loopback_topology, open_transport
 
-# Every name but the last begins another one.
+# Some names are prefixes of others.
 NAMES = ("n", "n1", "n10", "n2")
 ARRIVAL_SECONDS = 20.0
 
 
 @pytest.fixture
 def transports() -> Iterator[Mapping[str, ZmqTransport]]:
-    """Give one live transport a name, each subscribed to its own name at all others."""
+    """Yield a live transport per name. Each one subscribes to its own name on all the others."""
     topology = loopback_topology(NAMES)
     with ExitStack() as stack:
         made: dict[str, ZmqTransport] = {}
@@ -45,7 +45,7 @@ def transports() -> Iterator[Mapping[str, ZmqTransport]]:
 
 
 def _wait_for_subscriptions(transports: Mapping[str, ZmqTransport]) -> None:
-    """Publish to every pair until it arrives: a subscription travels, and what is published before it does is lost."""
+    """Publish between all pairs until a frame arrives, because frames sent before a subscription are lost."""
     missing = [(sender, receiver) for sender in NAMES for receiver in NAMES if sender != receiver]
     give_up = monotonic() + ARRIVAL_SECONDS
     while missing:
@@ -87,8 +87,8 @@ def test_only_the_named_node_gets_a_frame(transports: Mapping[str, ZmqTransport]
     }
 
 
-def test_a_name_that_begins_another_does_not_get_the_others_frames(transports: Mapping[str, ZmqTransport]) -> None:
-    """libzmq filters by prefix: n1 is subscribed to all that begins with n1, so also to n10."""
+def test_node_gets_no_frames_for_a_name_that_starts_with_its_own(transports: Mapping[str, ZmqTransport]) -> None:
+    """libzmq filters by prefix, so the subscription to n1 also matches n10."""
     for number in range(50):
         transports["n2"].publish(b"n10", b"%d" % number)
     transports["n2"].publish(b"n1", b"mine")
@@ -104,7 +104,7 @@ def test_frames_of_one_sender_arrive_in_order_and_whole(transports: Mapping[str,
     assert _arrived(transports["n2"], len(sent)) == sent
 
 
-def test_messages_of_another_shape_are_dropped() -> None:
+def test_malformed_gossip_messages_are_dropped() -> None:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     publisher, rogue, subscriber = context.socket(zmq.PUB), context.socket(zmq.PUB), context.socket(zmq.SUB)
     try:
@@ -124,7 +124,7 @@ def test_messages_of_another_shape_are_dropped() -> None:
         context.destroy(0)
 
 
-def test_publishing_to_nobody_is_no_error(transports: Mapping[str, ZmqTransport]) -> None:
+def test_publishing_to_an_unknown_topic_is_harmless(transports: Mapping[str, ZmqTransport]) -> None:
     for number in range(10_000):
         transports["n1"].publish(b"nobody", b"%d" % number)
     transports["n1"].publish(b"n2", b"still there")
@@ -136,8 +136,8 @@ def _memory_kib() -> int:
     return int(status.partition("VmRSS:")[2].split()[0])
 
 
-def test_strangers_at_the_gossip_port_leave_nothing_behind() -> None:
-    """A PUB to which nobody says anything kept 16 KB of each connection that came and went."""
+def test_invalid_connections_to_the_gossip_port_leak_no_memory() -> None:
+    """Regression test: a PUB socket that was never used leaked 16 KB per closed connection."""
     topology = loopback_topology(("n1",))
     transport = open_transport(topology, 0, Metrics())
     host, _, port = topology.members[0].gossip.removeprefix("tcp://").rpartition(":")
@@ -157,7 +157,7 @@ def test_strangers_at_the_gossip_port_leave_nothing_behind() -> None:
     assert sizes_kib[-1] - sizes_kib[0] < 16_000, "4,000 connections kept 60 MB"
 
 
-def test_a_node_knows_who_never_comes_where_it_listens() -> None:
+def test_node_reports_peers_that_never_connect_to_it() -> None:
     topology, elsewhere = loopback_topology(("n1", "n2")), loopback_topology(("n1",)).members[0]
     listen = Addresses(client=elsewhere.client, peer=elsewhere.peer, gossip=elsewhere.gossip)
     with ExitStack() as stack:
@@ -175,7 +175,7 @@ def test_a_node_knows_who_never_comes_where_it_listens() -> None:
 
 
 @pytest.mark.parametrize(("cluster", "is_up"), [("gossip", True), ("other", False)])
-def test_a_link_is_used_only_if_who_welcomes_this_node_is_of_its_cluster(cluster: str, is_up: bool) -> None:
+def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_up: bool) -> None:
     topology = loopback_topology(("n1", "n2"))
     other = Hello(
         version=PEER_PROTOCOL_VERSION, cluster=cluster, name="n2", node_id="2", incarnation=1, epoch=1, agreement="same"
@@ -198,7 +198,7 @@ def test_a_link_is_used_only_if_who_welcomes_this_node_is_of_its_cluster(cluster
         context.destroy(0)
 
 
-def test_what_was_shed_and_what_was_bad_are_counted_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shed_and_invalid_requests_are_counted_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 10)
     monkeypatch.setattr("kvbus.runtime.transport.client_port._MESSAGES_A_TICK", 1)
     topology, metrics = loopback_topology(("n1",)), Metrics()
@@ -243,7 +243,7 @@ open_transport(Topology.first(members=members, partitions=256, replicas=3), 0, M
 """
 
 
-def test_a_node_has_sockets_for_two_hundred_members_or_says_why_not() -> None:
+def test_node_opens_sockets_for_200_members_or_reports_the_file_limit() -> None:
     ended = [
         subprocess.run(
             [sys.executable, "-c", _MANY, files],

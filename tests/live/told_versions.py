@@ -1,4 +1,4 @@
-"""Which versions a client was told of, put by put: none may be given twice at one key."""
+"""Track the versions returned by puts, to check that no version of a key is issued twice."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ Dot = tuple[int, int, int]
 
 
 class ToldVersions:
-    """Each key's dots (server, epoch, counter) and the value that each stands for, by the contexts of its puts."""
+    """A map from each key's dots (server, epoch, counter) to their values, derived from put contexts."""
 
     def __init__(self) -> None:
         self._values: dict[tuple[bytes, Dot], bytes] = {}
@@ -17,7 +17,7 @@ class ToldVersions:
         return len(self._values)
 
     def note(self, key: bytes, value: bytes, before: bytes | None, after: bytes | None) -> None:
-        """Take a put's own contexts: ``after``, the reply's, covers one dot more than ``before``, the request's."""
+        """Record a put. The reply's context ``after`` must cover one more dot than the request's ``before``."""
         fresh = _dots(after) - _dots(before)
         assert len(fresh) == 1, f"the reply's context covers {sorted(fresh)} beyond the request's"
         (dot,) = fresh

@@ -1,4 +1,4 @@
-"""Transports of whole clusters in one process: real sockets on loopback, no node behind them."""
+"""Helpers that run a cluster's transports in one process, with real loopback sockets but no nodes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def open_transport(
     resolve: Resolve = resolve,
     keys: Path | None = None,
 ) -> ZmqTransport:
-    """Open the sockets of the member ``me``, where others look for it unless ``listen`` names another place."""
+    """Open the transport of member ``me`` on its advertised addresses, or on ``listen`` if given."""
     member = topology.members[me]
     hello = Hello(
         version=PEER_PROTOCOL_VERSION,

@@ -1,4 +1,4 @@
-"""A bare DEALER and CBOR: what a client in another language has, and what an attacker has."""
+"""A raw ZeroMQ and CBOR client, which can send anything that a foreign client or an attacker could."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
 
 class WireSocket:
-    """One socket to one port. ``kind`` is DEALER or REQ; high-water marks are off, so that nothing is lost here."""
+    """One DEALER or REQ socket. High-water marks are disabled so that this side drops no message."""
 
     def __init__(self, address: str, *, kind: int = zmq.DEALER, routing_id: bytes | None = None) -> None:
         self.socket = _context.socket(kind)
@@ -32,17 +32,17 @@ class WireSocket:
         self._ids = count(1)
 
     def send(self, **fields: object) -> object:
-        """Send one request; return its id, which is the next number where none is given."""
+        """Send a request and return its id, which defaults to the next sequence number."""
         fields.setdefault("id", next(self._ids))
         self.socket.send(dumps(fields))
         return fields["id"]
 
     def send_frames(self, frames: Sequence[bytes]) -> None:
-        """Send any frames as one message."""
+        """Send arbitrary frames as one message."""
         self.socket.send_multipart(frames)
 
     def receive(self, timeout_seconds: float = 10.0) -> Reply:
-        """Return the next reply; every one must be a map in one frame."""
+        """Return the next reply, which must be a single frame that contains a map."""
         frames = self.receive_frames(timeout_seconds)
         assert len(frames) == 1, f"a reply of {len(frames)} frames"
         reply: object = loads(frames[0])
@@ -55,11 +55,11 @@ class WireSocket:
         return self.socket.recv_multipart()
 
     def is_silent(self, timeout_seconds: float) -> bool:
-        """Say whether nothing arrives for that long."""
+        """Return whether nothing arrives within the timeout."""
         return not self.socket.poll(int(timeout_seconds * 1000))
 
     def ask(self, **fields: object) -> Reply:
-        """Send one request and return its reply; others that come meanwhile are dropped."""
+        """Send a request and return its reply. Replies to other requests are discarded."""
         request_id = self.send(**fields)
         give_up = monotonic() + 15
         while True:
@@ -68,11 +68,10 @@ class WireSocket:
                 return reply
 
     def code(self, **fields: object) -> str:
-        """Send one request; return "ok" or the error's code."""
+        """Send a request and return "ok" or the error code."""
         return code_of(self.ask(**fields))
 
     def close(self) -> None:
-        """Close the socket."""
         self.socket.close(0)
 
     def __enter__(self) -> Self:

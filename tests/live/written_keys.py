@@ -1,7 +1,7 @@
-"""What a writer under test does to an engine, number by number, and what the engine must hold afterwards.
+"""A deterministic write workload for an engine, and a model of the expected contents.
 
-Each number is one small change, mostly a record, at times a removal or a dropped range; it writes itself at ``LAST``,
-so that whoever reads an engine knows how far its writer had come.
+Each sequence number maps to one small change: usually a put, sometimes a purge or a dropped range. The change also
+stores its number under ``LAST``, so that a reader can tell how far the writer got.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ Change = Callable[[Engine], object]
 
 
 def key_of(number: int) -> bytes:
-    """Return the key that ``number`` writes; successive ones lie far apart."""
+    """Return the key that ``number`` writes. Consecutive numbers map to keys that are far apart."""
     return b"k%08x" % (number % KEYS * _SCRAMBLER % 2**32)
 
 
 def value_of(number: int) -> bytes:
-    """Return the record that ``number`` writes: 60 to 220 bytes that do not compress away."""
+    """Return the record that ``number`` writes, which is 60 to 220 bytes that do not compress away."""
     return b"%d " % number + (b"%x" % (number * 0x9E3779B97F4A7C15 % 2**64)) * (4 + number % 10)
 
 
@@ -37,7 +37,7 @@ def dropped_by(number: int) -> tuple[bytes, bytes]:
 
 
 def write(engine: Engine, number: int) -> None:
-    """Do to ``engine`` what ``number`` stands for; the last step notes the number."""
+    """Apply change ``number`` to ``engine``. The last step stores the number."""
     mark = number.to_bytes(8, "big")
     if number % _DROP_EVERY == 0:
         engine.drop_range(*dropped_by(number))
@@ -50,21 +50,22 @@ def write(engine: Engine, number: int) -> None:
 
 
 def last_number(engine: Engine) -> int:
-    """Return the newest number that ``engine`` holds."""
+    """Return the latest sequence number stored in ``engine``."""
     return int.from_bytes(engine.get(LAST) or b"", "big")
 
 
 class WrittenKeys:
-    """What an engine must hold, as far as :meth:`check` has followed it."""
+    """A model of the engine's expected contents, which :meth:`check` advances."""
 
     def __init__(self) -> None:
         self._number = 0
         self._held: dict[bytes, bytes] = {}
 
     def check(self, engine: Engine, acknowledged: int) -> int:
-        """See that nothing up to ``acknowledged`` is missing and nothing else is there; return the newest number.
+        """Assert that the engine matches the model and holds all changes up to ``acknowledged``.
 
-        A number that the writer's end cut short may have done its first step and not noted itself.
+        Return the latest stored number. A change interrupted by a crash may have applied its first step without storing
+        its number.
         """
         stored = last_number(engine)
         assert stored >= acknowledged, f"number {acknowledged} was acknowledged, the engine ends with {stored}"

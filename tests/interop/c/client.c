@@ -1,6 +1,6 @@
 /* A kvbus client in C, written from kvbus/wire/PROTOCOL.md alone: one ZeroMQ socket and one CBOR library.
  *
- * It speaks the tests' line language (tests/interop/foreign_client.py).
+ * It implements the tests' line protocol (tests/interop/foreign_client.py).
  * Usage: client ENDPOINT dealer|framed-dealer|req
  * Build: cc -std=c11 -Wall -Wextra -Werror client.c $(pkg-config --cflags --libs libzmq libcbor)
  */
@@ -27,7 +27,7 @@ __attribute__((noreturn, format(printf, 1, 2))) static void die(const char *form
     exit(1);
 }
 
-/* --- a line becomes a request ---------------------------------------------------------------------------------- */
+/* --- parsing requests ------------------------------------------------------------------------------------------ */
 
 enum type { NUMBER, BYTES, LIST, TEXT };
 
@@ -55,7 +55,7 @@ static unsigned hex_digit(char digit)
     die("'%c' is no lower-case hexadecimal digit", digit);
 }
 
-/* Returns NULL for text that names none of the four. */
+/* Parses null, undefined, true or false. Returns NULL for any other text. */
 static cbor_item_t *constant(const char *text)
 {
     if (strcmp(text, "null") == 0)
@@ -85,7 +85,7 @@ static cbor_item_t *bytes(const char *text)
     return tagged ? cbor_build_tag(64, cbor_move(item)) : item;
 }
 
-/* Takes the text apart. */
+/* Parses a comma-separated list. Modifies the text in place. */
 static cbor_item_t *list(char *text)
 {
     cbor_item_t *items[LONGEST_LIST];
@@ -130,7 +130,7 @@ static void add(cbor_item_t *map, const char *name, cbor_item_t *value)
         die("no room for the field %s", name);
 }
 
-/* Takes the line apart. The id is the request's number: eight bytes, where the other client has an integer. */
+/* Parses a request, modifying the line in place. The id is sent as eight bytes; the Node.js client sends an integer. */
 static cbor_item_t *request(uint64_t id, char *line)
 {
     size_t fields = 2;
@@ -153,7 +153,7 @@ static cbor_item_t *request(uint64_t id, char *line)
     return map;
 }
 
-/* --- a reply becomes a line of JSON ---------------------------------------------------------------------------- */
+/* --- printing replies as JSON ---------------------------------------------------------------------------------- */
 
 static void print_item(FILE *out, const cbor_item_t *item);
 
@@ -258,10 +258,10 @@ struct client {
     void *socket;
     bool is_req;
     bool framed;
-    uint64_t sent;          /* in the client's life; the next request's id */
+    uint64_t sent;          /* the number of requests sent, which is also the next request's id */
     uint64_t first;         /* the id of the first request since the last empty line */
-    uint64_t open;          /* requests that have no reply */
-    bool waiting[MAX_OPEN]; /* by id - first */
+    uint64_t open;          /* the number of requests in flight */
+    bool waiting[MAX_OPEN]; /* indexed by id - first */
     FILE *replies;          /* printed at the next empty line */
 };
 
@@ -271,7 +271,7 @@ static void set(void *socket, int option, int value)
         die("socket option %d: %s", option, zmq_strerror(zmq_errno()));
 }
 
-/* Keys, if there are some, are Z85 text in variables; libzmq wants the ending zero, too. */
+/* Sets the optional CURVE keys from Z85 environment variables. libzmq expects the length to include the NUL. */
 static void show_key(void *socket)
 {
     static const struct { int option; const char *variable; } keys[] = {

@@ -3,7 +3,7 @@
 import { Decoder, Encoder } from "cbor-x";
 import { Dealer, Request } from "zeromq";
 
-// Left to itself cbor-x writes records, a tag of its own, in place of maps, and lengths of maps in two bytes.
+// By default, cbor-x encodes objects with its own record tag instead of as maps, and uses two-byte map lengths.
 const encoder = new Encoder({ useRecords: false, variableMapSize: true });
 const decoder = new Decoder({ useRecords: false, mapsAsObjects: true });
 
@@ -14,7 +14,7 @@ const SETTINGS = {
     heartbeatTimeout: 1500,
     reconnectMaxInterval: 2000,
 };
-// For a cluster with keys.
+// A secured cluster requires CURVE credentials.
 if (process.env.SERVER_KEY !== undefined) {
     SETTINGS.curveServerKey = process.env.SERVER_KEY;
     SETTINGS.curvePublicKey = process.env.PUBLIC_KEY;
@@ -28,7 +28,7 @@ export class Client {
     #waiting = new Map();
     #sending = Promise.resolve();
 
-    // `kind` is "dealer", "req" or "framed-dealer", which sends an empty frame before the body, as a REQ does unseen.
+    // `kind` is "dealer", "req" or "framed-dealer". A framed dealer sends an empty delimiter frame, as REQ does.
     constructor(endpoint, kind) {
         this.#socket = kind === "req" ? new Request(SETTINGS) : new Dealer(SETTINGS);
         this.#framed = kind === "framed-dealer";
@@ -36,7 +36,7 @@ export class Client {
         if (this.#socket instanceof Dealer) this.#receiveAll();
     }
 
-    // Send a request; return the promise of its reply, a map. A DEALER has any number under way, a REQ one.
+    // Send a request and return a promise of the reply map. DEALER allows many requests in flight, REQ only one.
     request(op, fields = {}) {
         const id = this.#nextId++;
         const body = encoder.encode({ id, op, ...fields });
@@ -64,7 +64,7 @@ export class Client {
         if (frames.length !== 1) throw new Error(`a reply has one body, not ${frames.length} frames`);
         const reply = decoder.decode(frames[0]);
         const resolve = this.#waiting.get(reply.id);
-        // This client gives up on nothing. One that does drops such a reply.
+        // This client has no timeouts. A client with timeouts should discard late replies instead.
         if (!resolve) throw new Error(`nobody waits for the reply ${JSON.stringify(reply)}`);
         this.#waiting.delete(reply.id);
         resolve(reply);

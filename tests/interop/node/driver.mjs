@@ -1,4 +1,4 @@
-// Speaks the tests' line language (tests/interop/foreign_client.py) with the client beside it.
+// Implements the tests' line protocol (tests/interop/foreign_client.py) on top of client.mjs.
 // Usage: node driver.mjs ENDPOINT dealer|framed-dealer|req
 
 import { createInterface } from "node:readline";
@@ -12,13 +12,13 @@ const BYTES = new Set(["key", "value", "ctx", "prefix", "cursor"]);
 const TEXTS = new Set(["ks", "cl", "client"]);
 const CONSTANTS = new Map([["null", null], ["undefined", undefined], ["true", true], ["false", false]]);
 
-// A Buffer becomes a byte string, any other Uint8Array a typed array, which is tag 64 around one.
+// cbor-x encodes a Buffer as a byte string, and any other Uint8Array as a byte string wrapped in tag 64.
 function bytes(text) {
     if (CONSTANTS.has(text)) return CONSTANTS.get(text);
     return text.startsWith("64:") ? new Uint8Array(Buffer.from(text.slice(3), "hex")) : Buffer.from(text, "hex");
 }
 
-// cbor-x writes a number above 32 bits as a float, a BigInt as an integer.
+// cbor-x writes a number above 32 bits as a float, but a BigInt as an integer.
 function uint(text) {
     const value = Number(text);
     return value < 2 ** 32 ? value : BigInt(text);
@@ -38,7 +38,7 @@ function parse(line) {
     return [op, fields];
 }
 
-// A Buffer has a form of its own in JSON, so the value is looked up before that is made.
+// JSON.stringify calls Buffer.toJSON before the replacer, so the original value is read from the parent object.
 function withBytesAsHex(name, value) {
     const original = this[name];
     return original instanceof Uint8Array ? { hex: Buffer.from(original).toString("hex") } : value;

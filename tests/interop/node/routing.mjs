@@ -1,4 +1,4 @@
-// Where a key lives: the first 64-bit word of MurmurHash3_x64_128 with seed 0, and the partition it falls into.
+// Key placement. The first 64-bit word of MurmurHash3_x64_128 with seed 0 determines a key's partition.
 
 const MASK = (1n << 64n) - 1n;
 const C1 = 0x87c37b91114253d5n;
@@ -26,7 +26,7 @@ export function firstWord(bytes) {
         h2 = plus(rotate(h2 ^ scrambleSecond(bytes.readBigUInt64LE(at + 8)), 31n), h1);
         h2 = plus(times(h2, 5n), 0x38495ab5n);
     }
-    // Zeros in the tail change nothing: the scrambled word of zeros is zero.
+    // Padding the tail with zeros does not change the hash, because a zero word scrambles to zero.
     const tail = Buffer.alloc(16);
     bytes.copy(tail, 0, whole);
     const length = BigInt(bytes.length);
@@ -37,7 +37,7 @@ export function firstWord(bytes) {
     return plus(avalanche(h1), avalanche(h2));
 }
 
-// `key` is a Buffer, `partitions` a power of two.
+// `key` is a Buffer, and `partitions` is a power of two.
 export function locate(ks, key, partitions) {
     const hash = firstWord(Buffer.concat([Buffer.from(ks), Buffer.of(0), key]));
     return { hash: hash.toString(16).padStart(16, "0"), partition: Number(hash >> BigInt(64 - Math.log2(partitions))) };

@@ -1,6 +1,7 @@
-"""``systemctl`` on a machine without systemd: it starts and stops the node as the unit says.
+"""A fake ``systemctl`` for machines without systemd, which starts and stops the node from its unit file.
 
-The node runs as root, who may be alone in reading this Python; but the unit's user must be able to read the files.
+The node runs as root, because other users may be unable to read this Python installation. The script still checks that
+the unit's user can read the configuration files.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ LOG = Path("/etc/kvbus.log")
 
 
 def start() -> None:
-    """Start the node and wait until it says that it serves."""
+    """Start the node and wait for its readiness notification."""
     unit = ConfigParser(strict=False, interpolation=None)
     unit.read(UNIT, encoding="utf-8")
     service = unit["Service"]
@@ -50,10 +51,10 @@ def start() -> None:
 
 
 def stop() -> None:
-    """End the node cleanly."""
+    """Stop the node cleanly."""
     command = Path("/proc", PID.read_text(encoding="utf-8"), "cmdline")
     os.kill(int(command.parent.name), signal.SIGTERM)
-    # A process that nobody has collected has no command line.
+    # A zombie process has an empty command line.
     while command.exists() and command.read_bytes():
         sleep(0.02)
 
