@@ -1,7 +1,7 @@
-"""What holds for every test: seeds are printed, and in CI nothing is skipped.
+"""Global test configuration. It prints the Hypothesis seed and forbids skipped tests in CI.
 
-``KVBUS_CI=1`` turns a skip (no compiler, no Node, no network namespace) into a failure, so that a green run means
-that everything ran. Elsewhere a skip says why.
+``KVBUS_CI=1`` turns a skip (no compiler, no Node, no network namespace) into a failure, so a passing run means that
+every test ran. Outside CI, a skipped test reports its reason.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from hypothesis import HealthCheck, settings
 IN_CI = os.environ.get("KVBUS_CI") == "1"
 _SEED_OPTION = "hypothesis_seed"
 _EXAMPLES = 40
-"""Each run has another seed, so what one run passes over another one finds."""
+"""Each run uses a different seed, so later runs cover the examples that one run misses."""
 
-# A deadline measures the machine, not the code: CI's is shared, and a slow one at home is no bug of ours either.
+# A deadline measures the machine rather than the code. CI machines are shared, and local machines may be slow.
 settings.register_profile("home", deadline=2000, print_blob=True, max_examples=_EXAMPLES)
 settings.register_profile(
     "ci", deadline=None, print_blob=True, max_examples=_EXAMPLES, suppress_health_check=[HealthCheck.too_slow]
@@ -29,23 +29,23 @@ settings.load_profile("ci" if IN_CI else "home")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Choose Hypothesis' seed here, where none is given, so that the header can name it."""
+    """Choose the Hypothesis seed if none is given, so that the report header can show it."""
     if getattr(config.option, _SEED_OPTION, None) is None:
         setattr(config.option, _SEED_OPTION, str(random.SystemRandom().getrandbits(32)))
 
 
 def pytest_collection_finish() -> None:
-    """Spare each search for cycles the thousands of tests and modules, which stay to the end."""
+    """Exclude the thousands of collected tests and modules from garbage collection, because they are never freed."""
     gc.freeze()
 
 
 def pytest_report_header(config: pytest.Config) -> str:
-    """Name the seed even where Hypothesis itself says nothing."""
+    """Show the seed even if Hypothesis does not print it."""
     return f"repeat with: --hypothesis-seed={getattr(config.option, _SEED_OPTION)}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Print the seed below a failure too: ``-q`` hides the header."""
+    """Print the seed after failures as well, because ``-q`` hides the header."""
     if terminalreporter.stats.get("failed"):
         profile = settings.get_current_profile_name()
         seed = getattr(config.option, _SEED_OPTION)

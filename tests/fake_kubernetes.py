@@ -1,4 +1,4 @@
-"""A small Kubernetes API on loopback: one StatefulSet, which can be read and changed by JSON Patch."""
+"""A fake Kubernetes API server on loopback. It has one StatefulSet, which supports GET and JSON Patch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PATH = "/apis/apps/v1/namespaces/data/statefulsets/kvbus"
 
 
 class FakeKubernetes(HTTPServer):
-    """Keeps the StatefulSet ``kvbus`` of the namespace ``data``."""
+    """An API server that holds the StatefulSet ``kvbus`` in the namespace ``data``."""
 
     def __init__(self, replicas: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -34,7 +34,7 @@ class FakeKubernetes(HTTPServer):
         return int(self.found["spec"]["replicas"])
 
     def apply(self, patch: list[dict[str, object]]) -> bool:
-        """Apply all of a patch or, where a test fails, nothing."""
+        """Apply a patch atomically. If a ``test`` operation fails, change nothing and return False."""
         changed = json.loads(json.dumps(self.found))
         for each in patch:
             *parents, name = str(each["path"]).strip("/").split("/")

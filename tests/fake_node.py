@@ -1,7 +1,7 @@
-"""A node of one thread: the server's own parser and reply encoder around a dictionary.
+"""A fake node that runs in one thread and serves a dictionary with the real request parser and reply encoder.
 
-Several share one ``FakeStore`` and so stand for a cluster whose replicas agree at once. ``silent`` swallows requests,
-``refusal`` answers every request about keys with that error.
+Several nodes can share one ``FakeStore`` to imitate a cluster whose replicas are always consistent. If ``silent`` is
+set, the node drops all requests. If ``refusal`` is set, the node returns that error for every operation on a key.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ _OPERATIONS = {
 
 
 class FakeStore:
-    """Siblings by key. A context is the number of writes that its reader has seen."""
+    """The siblings of each key. A context is the number of writes that its reader has seen."""
 
     def __init__(self) -> None:
         self.siblings: dict[bytes, list[tuple[int, bytes]]] = {}
         self.writes = 0
 
     def get(self, key: bytes) -> tuple[list[bytes], bytes]:
-        """Return values and context."""
+        """Return the values and the context of ``key``."""
         held = self.siblings.get(key, [])
         return [value for _, value in held], max((number for number, _ in held), default=0).to_bytes(8)
 
     def put(self, key: bytes, value: bytes | None, context: bytes | None) -> bytes:
-        """Replace what the context covers, all without one; the value None deletes. Return the new context."""
+        """Replace the versions that ``context`` covers, and return the new context.
+
+        A context of None replaces all versions. A value of None deletes them.
+        """
         self.writes += 1
         seen = self.writes if context is None else int.from_bytes(context)
         kept = [(number, held) for number, held in self.siblings.get(key, []) if number > seen]
@@ -51,9 +54,9 @@ class FakeStore:
 
 
 class FakeNode:
-    """Serve ``store`` at a free loopback port until the block ends.
+    """A node that serves ``store`` on a free loopback port until its ``with`` block exits.
 
-    ``frames`` lists (op, operations) as they came, without the hellos that connections begin with.
+    ``frames`` lists the op and the number of operations of each received request, except for the initial hellos.
     """
 
     def __init__(
@@ -83,13 +86,13 @@ class FakeNode:
         self._thread.start()
 
     def join_cluster(self, members: Sequence[str], replicas: int) -> None:
-        """Tell clients that these nodes share the partitions, ``replicas`` consecutive ones each."""
+        """Report a topology in which each partition is owned by ``replicas`` consecutive nodes of ``members``."""
         self.members = members
         count = len(members)
         self.owners = [[(partition + i) % count for i in range(replicas)] for partition in range(PARTITIONS)]
 
     def stop(self) -> None:
-        """Close the socket; clients lose their connection."""
+        """Close the socket, which disconnects all clients."""
         self._stopping.set()
         self._thread.join()
 

@@ -1,4 +1,4 @@
-"""Steps of a client machine: frames answered and refused by hand, no socket and no clock."""
+"""Helpers that drive the client state machine with scripted replies, without sockets or a clock."""
 
 from __future__ import annotations
 
@@ -18,33 +18,31 @@ NODES = (A, B, C)
 
 
 def put(key: bytes, value: bytes = b"v", ctx: bytes | None = None, deadline_ms: int = 5000) -> Operation:
-    """Return a put."""
     return Operation("put", Terms("default", deadline_ms, PLAIN), key, value, ctx)
 
 
 def get(key: bytes, deadline_ms: int = 5000) -> Operation:
-    """Return a get."""
     return Operation("get", Terms("default", deadline_ms, PLAIN), key)
 
 
 def body(send: Send) -> dict[str, object]:
-    """Decode a frame."""
+    """Decode the body of a frame."""
     return decode_map(send.body)
 
 
 def answer(machine: ClientMachine, send: Send, **fields: object) -> None:
-    """Answer a frame with success."""
+    """Deliver a successful reply to a frame."""
     machine.received(send.address, dumps({"id": send.request_id, "ok": True, **fields}), 0.0)
 
 
 def refuse(machine: ClientMachine, send: Send, error: ClientError, now: float = 0.0) -> None:
-    """Answer a frame with an error."""
+    """Deliver an error reply to a frame."""
     details = {"code": error.code, "message": error.message, "definite": error.definite, **error.details}
     machine.received(send.address, dumps({"id": send.request_id, "ok": False, "error": details}), now)
 
 
 def topology(owners: Sequence[Sequence[int]], nodes: Sequence[str] = NODES) -> dict[str, object]:
-    """Return a reply to topology."""
+    """Return the fields of a reply to a ``topology`` request."""
     return {
         "epoch": 1,
         "hash": "mmh3_x64_128",
@@ -55,14 +53,14 @@ def topology(owners: Sequence[Sequence[int]], nodes: Sequence[str] = NODES) -> d
 
 
 def up(machine: ClientMachine, *addresses: str) -> None:
-    """Let connections come up, to nodes that say who they are."""
+    """Connect the machine to ``addresses`` and complete each handshake."""
     for address in addresses:
         machine.link_changed(address, LinkState.CONNECTED, 0.0)
         greeted(machine, address, node=address)
 
 
 def greeted(machine: ClientMachine, address: str, **told: object) -> None:
-    """Answer the hello that a new connection begins with."""
+    """Reply to the hello request of a new connection."""
     reply = {"id": HELLO_ID, "ok": True, "limits": {"batch_keys": 1024}, **told}
     machine.received(address, dumps(reply), 0.0)
 
@@ -70,7 +68,7 @@ def greeted(machine: ClientMachine, address: str, **told: object) -> None:
 def introduced(
     owners: Sequence[Sequence[int]] = ((0, 1, 2),), *, packing: bool = True, first_home: int = 0
 ) -> ClientMachine:
-    """Return a machine that knows the topology and has all nodes up."""
+    """Return a machine that has the topology and is connected to all nodes."""
     machine = ClientMachine([A], packing=packing, first_home=first_home)
     up(machine, A)
     for send in machine.flush(0.0):
@@ -80,27 +78,27 @@ def introduced(
 
 
 def direct(*addresses: str) -> ClientMachine:
-    """Return a machine that needs no topology and has all nodes up."""
+    """Return a machine that uses direct routing and is connected to all nodes."""
     machine = ClientMachine(addresses, routing="direct")
     up(machine, *addresses)
     return machine
 
 
 def sent(machine: ClientMachine, *operations: Operation, now: float = 0.0) -> list[Send]:
-    """Submit operations and return the frames that leave."""
+    """Submit operations and return the frames that the machine sends."""
     for operation in operations:
         machine.submit(operation)
     return machine.flush(now)
 
 
 def failure(operation: Operation) -> ClientError:
-    """Return the error that an operation ended with."""
+    """Return the error of a failed operation."""
     assert isinstance(operation.outcome, ClientError)
     return operation.outcome
 
 
 def keys_of(partition: int, partitions: int, count: int) -> list[bytes]:
-    """Return keys that lie in one partition."""
+    """Return up to ``count`` keys that belong to ``partition``."""
     shift = 64 - (partitions.bit_length() - 1)
     names = (b"key-%d" % number for number in range(10_000))
     return [name for name in names if key_hash("default", name) >> shift == partition][:count]

@@ -1,4 +1,4 @@
-"""What the committed dashboards and alerts ask Prometheus for."""
+"""Helpers that extract the Prometheus queries from the dashboards and alerting rules in the repository."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def panel_expressions(interval: str) -> list[str]:
 
 
 def metrics_asked_for(*, of_autoscale: bool = False) -> set[str]:
-    """Return the names of the metrics that stand in a panel or a rule: of nodes, or of ``kvbus autoscale``.
+    """Return the names of the node metrics, or the ``kvbus autoscale`` metrics, that panels and rules use.
 
-    Names of recorded series have colons.
+    Recorded series, whose names contain colons, are excluded.
     """
     rules = [line for line in RULES.read_text(encoding="utf-8").splitlines() if "summary:" not in line]
     found = _METRIC.findall("\n".join([*panel_expressions("5m"), *rules]))
@@ -35,7 +35,7 @@ def metrics_asked_for(*, of_autoscale: bool = False) -> set[str]:
 
 
 def need_promtool() -> str:
-    """Return promtool's path; skip where there is none. Debian's package brings Prometheus as well."""
+    """Return the path of promtool, or skip the test if it is missing. Debian's package also includes Prometheus."""
     found = which("promtool")
     if found is None:
         pytest.skip("there is no promtool: install it (Debian: prometheus)")

@@ -1,4 +1,4 @@
-"""Copies of a RocksDB folder as the end of its process would leave it."""
+"""Copies of a RocksDB directory in the state that a killed process would leave behind."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 def copy_at_rest(folder: Path, image: Path) -> None:
-    """Copy ``folder`` when nothing changes under the copy: RocksDB's threads write and remove files when they like."""
+    """Copy ``folder``, and retry if it changes meanwhile, because RocksDB's threads can modify files at any time."""
     while True:
         before = _files(folder)
         with suppress(shutil.Error):
@@ -19,7 +19,7 @@ def copy_at_rest(folder: Path, image: Path) -> None:
 
 
 def _files(folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the size and the time of the last change of each file."""
+    """Return the size and the modification time of each file."""
     found: dict[str, tuple[int, int]] = {}
     for path in folder.rglob("*"):
         with suppress(FileNotFoundError):

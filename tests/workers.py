@@ -1,4 +1,4 @@
-"""Workers for tests that drive an engine by hand."""
+"""Workers for tests that control when an engine's background jobs run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvbus.ports.worker import Argument, Result, keep_on
 
 
 class HandWorker:
-    """A :class:`~kvbus.ports.worker.Worker` that does its next job when it is told to."""
+    """A :class:`~kvbus.ports.worker.Worker` that runs its next job only when :meth:`work` is called."""
 
     def __init__(self) -> None:
         self.jobs: list[Callable[[], object]] = []
@@ -28,7 +28,7 @@ class HandWorker:
         self.jobs.clear()
 
     def work(self) -> bool:
-        """Do the next job, and tell what became of it; say whether there was one."""
+        """Run the next job and report its outcome to its callback. Return whether there was a job."""
         if not self.jobs:
             return False
         self.jobs.pop(0)()
@@ -45,4 +45,4 @@ def _do(job: Callable[[Argument], Result], argument: Argument, done: Callable[[R
 
 
 NO_WORKER = HandWorker()
-"""For an engine that has nothing to give it."""
+"""The worker for engines that never submit a job."""

@@ -1,4 +1,4 @@
-"""What an engine's conformance tests stand on."""
+"""The base class of the engine conformance suites."""
 
 from __future__ import annotations
 
@@ -8,47 +8,47 @@ from kvbus.ports.engine import Engine
 
 LOWEST, HIGHEST = b"", b"\xff" * 40
 OLD_S = 3600.0
-"""Age in seconds at which data in memory go to tables, in the settings that :meth:`EngineBench.open` uses."""
+"""The age in seconds at which a memtable is flushed, in the settings that :meth:`EngineBench.open` uses."""
 
 State = dict[bytes, bytes]
 
 
 class EngineBench(ABC):
-    """An engine under test; :meth:`open` opens the same data each time within one test."""
+    """The engine under test. Within one test, :meth:`open` always opens the same data."""
 
     now_s = 100.0
     tells_when_full = False
-    """Whether the engine asks for a flush; one that does not keeps its memory within bounds by itself, or has none."""
+    """Whether the engine requests flushes. Other engines limit their own memory use or have no limit."""
 
     @abstractmethod
     def open(self) -> Engine:
-        """Open the engine under test with ``self.clock``, ``OLD_S`` and its smallest memory.
+        """Open the engine under test with ``self.clock``, ``OLD_S`` and its smallest memory budget.
 
-        After a close or an abandoned engine, recover its data.
+        If the previous engine was closed or abandoned, the new engine recovers its data.
         """
 
     @abstractmethod
     def abandon(self, engine: Engine) -> None:
-        """Let go of ``engine`` as the end of its process would."""
+        """Abandon ``engine`` without closing it, as if its process had been killed."""
 
     def settle(self, engine: Engine) -> None:
-        """Wait until flushes and compactions that ``engine`` has begun are done, and begin those that are due."""
+        """Start all flushes and compactions that are due, and wait until they have finished."""
         while engine.compact_due():
             pass
 
     def clock(self) -> float:
-        """Give the seconds that an engine under test is to go by."""
+        """Return the time in seconds that the engine under test must use."""
         return self.now_s
 
     def stored(self) -> State:
-        """Open the engine, return all that it has, and close it."""
+        """Open the engine, read all of its records, close it, and return the records."""
         engine = self.open()
         found = dict(engine.scan(LOWEST, HIGHEST))
         engine.close()
         return found
 
     def move_to_disk(self, engine: Engine) -> None:
-        """Flush and compact all that ``engine`` has."""
+        """Flush and compact all data of ``engine``."""
         engine.flush()
         self.settle(engine)
         engine.compact()

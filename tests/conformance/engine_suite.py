@@ -1,4 +1,7 @@
-"""What every engine must do. A plug-in's tests subclass :class:`EngineSuite` and give it a way to open one."""
+"""The conformance suite for storage engines.
+
+A plug-in's tests subclass :class:`EngineSuite` and implement the methods that open and abandon the engine.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ STATS = {
 
 
 class EngineSuite(MaintenanceSuite):
-    """All conformance tests; what to fill in stands in :class:`~tests.conformance.engine_bench.EngineBench`."""
+    """All engine conformance tests. :class:`~tests.conformance.engine_bench.EngineBench` has the abstract methods."""
 
     def test_new_engine_is_empty(self) -> None:
         engine = self.open()
@@ -28,7 +31,7 @@ class EngineSuite(MaintenanceSuite):
         assert (engine.applied_lsn, engine.durable_lsn) == (0, 0)
         engine.close()
 
-    def test_applied_batch_is_seen_at_once_and_durable_after_commit(self) -> None:
+    def test_applied_batch_is_visible_immediately_and_durable_after_commit(self) -> None:
         engine = self.open()
         assert engine.apply([b"a", b"b"], [b"1", b"2"]) == 1
         assert engine.multi_get([b"b", b"x", b"a", b"b"]) == [b"2", None, b"1", b"2"]
@@ -56,7 +59,7 @@ class EngineSuite(MaintenanceSuite):
         assert (engine.get(b"k"), engine.multi_get([b"k"])) == (b"", [b""])
         engine.close()
 
-    def test_uneven_batch_stores_nothing(self) -> None:
+    def test_batch_with_unequal_key_and_record_counts_stores_nothing(self) -> None:
         engine = self.open()
         with pytest.raises(ValueError, match="2 keys"):
             engine.apply([b"a", b"b"], [b"1"])
@@ -64,14 +67,14 @@ class EngineSuite(MaintenanceSuite):
         assert engine.applied_lsn == 0
         engine.close()
 
-    def test_encoded_batch_is_the_same_batch(self) -> None:
+    def test_pre_encoded_batch_stores_the_same_records(self) -> None:
         keys, records = [b"a", b"b"], [b"1" * 300, b""]
         engine = self.open()
         engine.apply(keys, records, pack_column(keys) + pack_column(records))
         engine.close()
         assert self.stored() == dict(zip(keys, records, strict=True))
 
-    def test_scan_is_ordered_half_open_and_as_of_the_call(self) -> None:
+    def test_scan_is_ordered_half_open_and_isolated_from_later_writes(self) -> None:
         engine = self.open()
         engine.apply([b"c", b"a", b"d", b"b"], [b"3", b"1", b"4", b"2"])
         found = engine.scan(b"a", b"d")
@@ -104,7 +107,7 @@ class EngineSuite(MaintenanceSuite):
         assert (engine.multi_get([b"k", b"l"]), engine.applied_lsn) == ([b"1", b"1"], 1)
         engine.close()
 
-    def test_numbers_go_on_across_restarts(self) -> None:
+    def test_lsns_continue_across_restarts(self) -> None:
         for number in range(1, 6):
             engine = self.open()
             assert engine.apply([b"k"], [b"%d" % number]) == number
@@ -117,7 +120,7 @@ class EngineSuite(MaintenanceSuite):
         assert (engine.get(b"k"), engine.durable_lsn) == (b"5", 5)
         engine.close()
 
-    def test_raft_logs_survive_with_what_they_applied(self) -> None:
+    def test_raft_logs_and_applied_records_survive_an_abandoned_engine(self) -> None:
         engine = self.open()
         log = engine.raft_log
         assert log.append(7, 1, [1, 1, 1, 1], [b"a", b"b", b"c", b"d"]) == 1
@@ -144,7 +147,7 @@ class EngineSuite(MaintenanceSuite):
         assert (log.last_index(7), log.first_index(9), log.last_index(9), log.term(9, 5)) == (3, 6, 5, 2)
         engine.close()
 
-    def test_a_read_is_explained_and_an_idle_engine_asks_for_no_rest(self) -> None:
+    def test_explain_describes_a_read_and_idle_engine_does_not_throttle(self) -> None:
         engine = self.open()
         engine.apply([b"k"], [b"1"])
         assert engine.explain(b"k")["memtable"] == "hit"
@@ -160,7 +163,7 @@ class EngineSuite(MaintenanceSuite):
         engine.close()
         assert self.stored() == {b"k": b"1"}
 
-    def test_closed_engine_refuses_calls(self) -> None:
+    def test_closed_engine_rejects_calls(self) -> None:
         engine = self.open()
         engine.apply([b"k"], [b"1"])
         engine.close()
@@ -180,7 +183,7 @@ class EngineSuite(MaintenanceSuite):
             with pytest.raises(ShuttingDown):
                 call()
 
-    def test_stats_say_what_every_engine_knows(self) -> None:
+    def test_stats_include_the_required_counters(self) -> None:
         engine = self.open()
         engine.apply([b"aa", b"b"], [b"123", b"4"])
         engine.apply([b"aa", b"aa", b"c"], [b"1", b"12", b""])

@@ -1,4 +1,7 @@
-"""A whole mode, the template for a third: a key lives on its first owner alone; a token counts the key's writes."""
+"""A complete example mode that serves as a template for third-party modes.
+
+Each key is stored only on its first owner. The version token counts the writes to the key.
+"""
 
 from functools import partial
 
@@ -22,7 +25,7 @@ class PrimaryMode(Mode):
         self._locators = {name: Locator(node.topology, keyspace) for name, keyspace in node.keyspaces.items()}
 
     def step(self, tick: Tick, out: Effects) -> None:
-        self._node.metrics.peer_protocol_errors_total += len(tick.frames)  # No frame is this mode's.
+        self._node.metrics.peer_protocol_errors_total += len(tick.frames)  # This mode defines no peer frames.
         self._waiters.take(tick, out)
         for located in (part for columns in tick.requests for part in self._locators[columns.keyspace].locate(columns)):
             self._pending += len(located.engine_keys)
@@ -32,7 +35,7 @@ class PrimaryMode(Mode):
     def _serve(self, columns: RequestColumns, i: int, key: bytes, out: Effects) -> Answer:
         if self._node.topology.owners[partition_of_key(key)][0] != self._node.me:
             return StaleEpoch("another node is the key's first owner", details={"epoch": self._node.topology.epoch})
-        record = self._node.engine.get(key) or bytes(9)  # The token, whether there is a value, the value.
+        record = self._node.engine.get(key) or bytes(9)  # Layout: token, has-value flag, value.
         if columns.kind == "get":
             return record[:8], [record[9:]] if record[8] else []
         if columns.contexts[i] not in (None, record[:8]):

@@ -1,4 +1,4 @@
-"""What every engine must do when data are removed, flushed and compacted: reads never notice."""
+"""Engine conformance tests for purges, flushes and compactions. Maintenance must never change what reads return."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tests.conformance.engine_bench import HIGHEST, LOWEST, OLD_S, EngineBench, 
 
 
 class MaintenanceSuite(EngineBench):
-    """Conformance tests of removals, flushes, compactions, scans and snapshots across them."""
+    """Conformance tests for removals, flushes and compactions, and for the scans and snapshots that span them."""
 
-    def test_scan_joins_what_is_in_tables_in_memory_and_queued(self) -> None:
+    def test_scan_merges_tables_memtables_and_queued_batches(self) -> None:
         engine = self.open()
         keys = [b"k%02d" % number for number in range(20)]
         engine.apply(keys, [b"table"] * 20)
@@ -39,7 +39,7 @@ class MaintenanceSuite(EngineBench):
         engine.close()
         assert self.stored() == expected
 
-    def test_scan_and_snapshot_show_nothing_of_what_comes_after_them(self) -> None:
+    def test_scan_and_snapshot_are_isolated_from_later_changes(self) -> None:
         engine = self.open()
         engine.apply([b"a", b"b", b"c"], [b"1", b"1", b"1"])
         engine.flush()
@@ -61,7 +61,7 @@ class MaintenanceSuite(EngineBench):
         snapshot.close()
         engine.close()
 
-    def test_purged_keys_are_as_if_they_had_never_been(self) -> None:
+    def test_purged_keys_stay_absent_after_recovery_and_compaction(self) -> None:
         engine = self.open()
         engine.apply([b"a", b"b", b"c", b"d"], [b"1", b"2", b"3", b"4"])
         engine.flush()
@@ -83,7 +83,7 @@ class MaintenanceSuite(EngineBench):
         engine.close()
         assert self.stored() == left
 
-    def test_dropped_range_is_gone_at_once_and_for_good(self) -> None:
+    def test_dropped_range_is_removed_immediately_and_durably(self) -> None:
         engine = self.open()
         keys = [b"k%d" % number for number in range(10)]
         engine.apply(keys[::2], [b"flushed"] * 5)
@@ -104,7 +104,7 @@ class MaintenanceSuite(EngineBench):
         engine.close()
         assert self.stored() == {**left, b"k5": b"new"}
 
-    def test_flush_and_compaction_change_nothing_that_is_read(self) -> None:
+    def test_flush_and_compaction_do_not_change_read_results(self) -> None:
         engine = self.open()
         expected: State = {}
         for turn in range(6):
@@ -138,7 +138,7 @@ class MaintenanceSuite(EngineBench):
         assert engine.get(b"k") == b"1"
         engine.close()
 
-    def test_much_data_in_memory_find_their_way_to_the_disk(self) -> None:
+    def test_writes_beyond_the_memory_budget_are_stored_durably(self) -> None:
         engine = self.open()
         calls: list[int] = []
         engine.when_full(lambda: calls.append(1))
@@ -158,7 +158,7 @@ class MaintenanceSuite(EngineBench):
         assert self.stored() == expected
 
     @pytest.mark.parametrize("seed", range(6))
-    def test_engine_agrees_with_a_dict_whatever_happens_between(self, seed: int) -> None:
+    def test_engine_matches_a_dict_under_random_operations(self, seed: int) -> None:
         random = Random(seed)
         engine, lsn = self.open(), 0
         state, durable = State(), State()

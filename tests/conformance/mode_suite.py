@@ -1,4 +1,7 @@
-"""What every mode must do. A plug-in's tests subclass :class:`ModeSuite` and name it; whole nodes run in a world."""
+"""The conformance suite for modes, which runs complete nodes in a simulated cluster.
+
+A plug-in's tests subclass :class:`ModeSuite` and implement :meth:`ModeSuite.plugin`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.sim.durability import durable_copies
 from tests.sim.world import Reply, World
 
 OPERATIONS = {"get": "get", "mget": "get", "put": "put", "mput": "put", "delete": "delete", "scan": "scan"}
-# The optional fields that the protocol gives each operation; a mode says which of them it has.
+# The optional fields that the protocol defines for each operation. Each mode declares the fields that it supports.
 OPTIONS: dict[str, dict[str, Any]] = {
     "get": {"r": 1, "pr": 1, "cl": "one", "stale": True, "receipt": True, "explain": True},
     "mget": {"r": 1, "pr": 1, "cl": "one", "stale": True, "receipt": True},
@@ -38,34 +41,37 @@ def _count_copies(world: World, value: bytes, copies: list[int], reply: Reply) -
 
 
 class ModeSuite(ABC):
-    """Conformance tests; :meth:`plugin` names the mode under test, which serves at least get, put and delete."""
+    """Conformance tests for the mode that :meth:`plugin` returns. The mode must support get, put and delete."""
 
     @abstractmethod
     def plugin(self) -> ModePlugin:
         """Return the mode under test."""
 
     def world(self, nodes: int = 3, seed: int = 0) -> World:
-        """Build a world whose one keyspace is in this mode."""
+        """Build a simulated cluster whose only keyspace uses this mode."""
         return World(nodes, seed=seed, plugin=self.plugin())
 
     def ask(self, world: World, node: int, op: str, **fields: Any) -> Reply:
-        """Ask ``node`` about a key; follow it to the key's first owner, as a client does, if it does not serve it."""
+        """Send a request to ``node``. If the node does not serve the key, retry at its first owner, as clients do."""
         return self.follow(world, world.ask(node, op, **fields), op=op, **fields)
 
     def follow(self, world: World, reply: Reply, *, op: str, **fields: Any) -> Reply:
-        """Ask the key's first owner if ``reply`` says that the node does not serve the key."""
+        """Retry at the key's first owner if ``reply`` reports that the node does not serve the key."""
         if reply["ok"] or reply["error"]["code"] != "stale_epoch":
             return reply
         assert reply["error"]["definite"]
         return world.ask(world.first_owner(fields["key"]), op, **fields)
 
     def token(self, world: World, reply: Reply) -> dict[str, Any]:
-        """Return the field that carries the reply's version token, as the next write has to."""
+        """Return the reply's version token as a request field for the next write."""
         name = world.nodes[0].modes[self.plugin().name].token_name
         return {name: reply[name]}
 
     def follow_up(self, world: World, node: int, reply: Reply, key: bytes, value: bytes | None) -> Reply:
-        """Write (None: delete) behind what ``reply`` has told, by ``cas`` where only that takes the version token."""
+        """Write ``value`` with the version token of ``reply``, or delete the key if ``value`` is None.
+
+        The request is a ``cas`` if the mode's put or delete does not accept the token.
+        """
         token, served = self.token(world, reply), self.plugin().operations
         op = "delete" if value is None else "put"
         if "cas" in served and not token.keys() <= served[op]:
@@ -108,7 +114,7 @@ class ModeSuite(ABC):
             assert self.follow_up(world, 4 - round_, put, b"k", None)["ok"]
             assert self.ask(world, round_, "get", key=b"k")["values"] == []
 
-    def test_a_batchs_keys_stand_each_by_itself(self) -> None:
+    def test_each_key_of_a_batch_has_its_own_outcome(self) -> None:
         world = self.world(5)
         keys = [b"%d" % number for number in range(40)]
         put = self._ask_around(world, "mput", keys)
@@ -117,7 +123,7 @@ class ModeSuite(ABC):
         assert found == {b"none": [], **{key: [key] for key in keys}}
 
     def _ask_around(self, world: World, op: str, keys: list[bytes]) -> dict[bytes, Any]:
-        """Send a batch from node to node, each time without the keys that were served; return each key's outcome."""
+        """Send a batch to each node in turn, omitting the keys already served, and return each key's outcome."""
         tokens = world.nodes[0].modes[self.plugin().name].token_name + "s"
         outcomes: dict[bytes, Any] = {}
         for node in world.nodes:
@@ -133,7 +139,7 @@ class ModeSuite(ABC):
         assert outcomes.keys() == dict.fromkeys(keys).keys()
         return outcomes
 
-    def test_requests_of_one_tick_are_answered_each_by_itself(self) -> None:
+    def test_requests_in_one_tick_get_separate_replies(self) -> None:
         world = self.world(5)
         puts: list[dict[str, Any]] = [
             {"op": "put", "key": b"%d" % number, "value": b"%d" % number} for number in range(30)
@@ -147,7 +153,7 @@ class ModeSuite(ABC):
             assert all(reply["ok"] for reply in replies)
         assert [reply["values"] for reply in replies] == [[b"%d" % number] for number in range(30)]
 
-    def test_what_one_client_sends_without_waiting_takes_effect_in_order(self) -> None:
+    def test_pipelined_requests_of_one_client_take_effect_in_order(self) -> None:
         world, key = self.world(5), b"k"
         requests: list[dict[str, Any]] = [
             {"op": "put", "key": key, "value": b"1"}, {"op": "put", "key": key, "value": b"2"},
@@ -161,7 +167,7 @@ class ModeSuite(ABC):
         assert [reply["values"] for reply in replies if "values" in reply] == [[b"2"], [], [b"4"]] * 5
 
     @pytest.mark.parametrize("op", OPERATIONS)
-    def test_what_the_mode_does_not_have_is_rejected_and_never_ignored(self, op: str) -> None:
+    def test_unsupported_operations_and_options_are_rejected(self, op: str) -> None:
         served = self.plugin().operations.get(OPERATIONS[op])
         world = self.world()
         if served is None:
@@ -179,7 +185,7 @@ class ModeSuite(ABC):
         assert world.ask(0, op, **BODIES[op], ks="none")["error"]["code"] == "unknown_keyspace"
 
     @pytest.mark.parametrize("seed", range(5))
-    def test_every_request_is_answered_once_in_time_under_loss_and_lost_links(self, seed: int) -> None:
+    def test_every_request_gets_one_timely_reply_despite_message_and_link_loss(self, seed: int) -> None:
         world = self.world(5, seed)
         world.network.loss = 0.2
         sent: dict[int, float] = {}
@@ -200,10 +206,10 @@ class ModeSuite(ABC):
         for reply in world.replies.values():
             assert reply["ok"] or {"code", "message", "definite"} <= reply["error"].keys()
 
-    def test_a_put_that_the_disk_will_never_have_is_refused_and_not_seen(self) -> None:
+    def test_put_on_a_full_disk_fails_and_is_not_visible(self) -> None:
         world = self.world(1)
         put = self.ask(world, 0, "put", key=b"k", value=b"old")
-        # A mode with a log answers when that has the write, and stores the record a moment later.
+        # A mode with a log replies once the log has the write, and stores the record slightly later.
         world.time.run(0.01)
         world.disks[0].capacity_bytes = sum(len(file.data) for file in world.disks[0].files.values())
         for _ in range(2):
@@ -213,7 +219,7 @@ class ModeSuite(ABC):
 
     @pytest.mark.parametrize("nodes", [1, 5])
     @pytest.mark.parametrize("seed", range(5))
-    def test_nothing_is_answered_before_it_is_durable(self, seed: int, nodes: int) -> None:
+    def test_put_is_not_acknowledged_before_it_is_durable(self, seed: int, nodes: int) -> None:
         world = self.world(nodes, seed)
         for number in range(12):
             copies: list[int] = []
@@ -223,7 +229,7 @@ class ModeSuite(ABC):
             assert copies[0] >= 1
 
     @pytest.mark.parametrize("seed", range(5))
-    def test_a_restart_keeps_what_was_acknowledged(self, seed: int) -> None:
+    def test_acknowledged_writes_survive_a_restart(self, seed: int) -> None:
         world = self.world(3, seed)
         for number in range(15):
             assert self.ask(world, number % 3, "put", key=b"%d" % number, value=b"%d" % number)["ok"]
@@ -266,7 +272,7 @@ class ModeSuite(ABC):
         assert world.ask(0, "stats")["stats"].keys() >= {f"{self.plugin().name}_{name}" for name in status}
 
     @pytest.mark.parametrize("seed", range(5))
-    def test_peer_garbage_is_counted_and_survived(self, seed: int) -> None:
+    def test_malformed_peer_frames_are_counted_and_harmless(self, seed: int) -> None:
         world, rng = self.world(3, seed), Random(seed)
         seen: list[bytes] = []
         world.network.tap = lambda way, frames: seen.extend(frames)

@@ -1,4 +1,4 @@
-"""The engine suite over every engine and disk."""
+"""The engine conformance suite, run for every engine and disk implementation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PATIENCE_S = 30.0
 
 
 class ExactStats(EngineSuite):
-    """For engines that keep count of each byte in memory."""
+    """Additional tests for engines that track their memory use exactly."""
 
     def test_stats_count_keys_and_bytes(self) -> None:
         engine = self.open()
@@ -70,11 +70,11 @@ class TestMemoryEngineOnOsDisk(ExactStats):
         return open_engine(self._disk, SMALL, clock=self.clock)
 
     def abandon(self, engine: Engine) -> None:
-        """Leave the files as they are, the zeros ahead of the tail included."""
+        """Leave the files unchanged, including the preallocated zeros after the end of the log."""
 
 
 class LsmSuite(ExactStats):
-    """The log-structured engine; its worker does its jobs when a test lets them settle."""
+    """The suite for the LSM engine. The worker runs its jobs only when a test calls :meth:`settle`."""
 
     tells_when_full = True
     _disk: Disk
@@ -87,7 +87,7 @@ class LsmSuite(ExactStats):
         return open_lsm(self._disk, SMALL, self._worker, clock=self.clock)
 
     def abandon(self, engine: Engine) -> None:
-        # The worker ends with its node; what it had to do is done anew.
+        # The worker exits with its node. The next engine restarts any unfinished jobs.
         self._worker = HandWorker()
 
     def settle(self, engine: Engine) -> None:
@@ -112,7 +112,7 @@ class TestLsmEngineOnOsDisk(LsmSuite):
 
 
 class TestLsmEngineThatIsNeverAtRest(TestLsmEngineOnMemoryDisk):
-    """Before each call everything is flushed and compacted, unless something is queued."""
+    """The LSM engine with a flush and a compaction before each data access, unless a batch is queued."""
 
     tells_when_full = False
 
@@ -121,7 +121,7 @@ class TestLsmEngineThatIsNeverAtRest(TestLsmEngineOnMemoryDisk):
 
 
 class NeverAtRest:
-    """An engine that has moved all to tables whenever it is asked for its data."""
+    """An engine wrapper that moves all data to tables before each data access."""
 
     def __init__(self, engine: Engine, suite: EngineSuite) -> None:
         self._engine = engine
@@ -146,7 +146,7 @@ class TestRocksEngine(EngineSuite):
         return open_rocks(OsFolder(self._place), SMALL, clock=self.clock)
 
     def abandon(self, engine: Engine) -> None:
-        """Go on with a copy of the files: RocksDB would not give them away before its own end."""
+        """Continue with a copy of the files, because RocksDB locks its directory until it is closed."""
         image = self._place.with_name(f"{self._place.name}+")
         self.settle(engine)
         copy_at_rest(self._place, image)

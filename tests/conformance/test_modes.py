@@ -1,4 +1,4 @@
-"""The mode suite over every mode, and over the example that a third one can start from."""
+"""The mode conformance suite, run for both built-in modes and for the example mode."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class TestCpMode(ModeSuite):
         return mode_plugin("cp")
 
     def world(self, nodes: int = 3, seed: int = 0) -> World:
-        """Build a world whose partitions have leaders."""
+        """Build a simulated cluster and wait until its Raft groups have leaders."""
         world = super().world(nodes, seed)
         world.time.run(5)
         return world

@@ -1,4 +1,4 @@
-"""What every worker must do: the process of a real node, and the inline one of a simulated world."""
+"""Conformance tests for the process worker of a real node and the inline worker of the simulator."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def own_processors(_: int) -> set[int]:
 
 @pytest.fixture(params=["process", "inline"])
 def bench(request: pytest.FixtureRequest) -> Generator[tuple[Worker, Pass]]:
-    """Give a worker, and what lets time pass until something holds."""
+    """Yield a worker and a function that advances time until a condition holds."""
     if request.param == "inline":
         timeline = Timeline()
         yield InlineWorker(timeline, Random(1)), lambda until: timeline.run(PATIENCE_SECONDS, until)
@@ -69,7 +69,7 @@ def bench(request: pytest.FixtureRequest) -> Generator[tuple[Worker, Pass]]:
             worker.close()
 
 
-def test_jobs_are_done_in_order_and_never_at_once(bench: tuple[Worker, Pass]) -> None:
+def test_jobs_run_asynchronously_and_in_order(bench: tuple[Worker, Pass]) -> None:
     worker, pass_time = bench
     found: list[int | Exception] = []
     for number in range(5):
@@ -79,7 +79,7 @@ def test_jobs_are_done_in_order_and_never_at_once(bench: tuple[Worker, Pass]) ->
     assert found == [0, 2, 4, 6, 8]
 
 
-def test_what_a_job_raises_is_handed_over_and_the_next_one_is_done(bench: tuple[Worker, Pass]) -> None:
+def test_job_exception_is_reported_and_the_next_job_runs(bench: tuple[Worker, Pass]) -> None:
     worker, pass_time = bench
     found: list[int | Exception] = []
     worker.submit(doubled, -1, found.append)
@@ -88,7 +88,7 @@ def test_what_a_job_raises_is_handed_over_and_the_next_one_is_done(bench: tuple[
     assert (str(found[0]), found[1]) == ("-1 is negative", 2)
 
 
-def test_a_worker_that_died_says_so_and_takes_the_next_job(bench: tuple[Worker, Pass]) -> None:
+def test_worker_death_is_reported_and_the_next_job_runs(bench: tuple[Worker, Pass]) -> None:
     worker, pass_time = bench
     found: list[int | Exception] = []
     if isinstance(worker, InlineWorker):
@@ -103,7 +103,7 @@ def test_a_worker_that_died_says_so_and_takes_the_next_job(bench: tuple[Worker, 
     assert found[1] == 4
 
 
-def test_a_job_that_ends_its_process_by_an_exception_has_died() -> None:
+def test_job_that_calls_sys_exit_is_reported_as_worker_death() -> None:
     found: list[int | Exception] = []
 
     async def leave() -> None:
@@ -121,7 +121,7 @@ def test_a_job_that_ends_its_process_by_an_exception_has_died() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_getaffinity"), reason="the system gives a process no choice of processors")
-def test_a_process_leaves_the_processor_that_serves_its_disk_to_the_node(tmp_path: Path) -> None:
+def test_worker_process_avoids_the_cpu_that_serves_the_disk(tmp_path: Path) -> None:
     found: list[set[int] | Exception] = []
 
     async def ask() -> None:
@@ -137,7 +137,7 @@ def test_a_process_leaves_the_processor_that_serves_its_disk_to_the_node(tmp_pat
     assert found == [allowed - disk_processors(str(tmp_path)) or allowed]
 
 
-def test_after_a_close_nothing_is_told(bench: tuple[Worker, Pass]) -> None:
+def test_no_result_is_reported_after_close(bench: tuple[Worker, Pass]) -> None:
     worker, pass_time = bench
     found: list[int | Exception] = []
     worker.submit(doubled, 1, found.append)
@@ -147,7 +147,7 @@ def test_after_a_close_nothing_is_told(bench: tuple[Worker, Pass]) -> None:
     assert found == []
 
 
-def test_damage_that_a_job_meets_is_handed_over_with_its_place(bench: tuple[Worker, Pass]) -> None:
+def test_corruption_found_by_a_job_is_reported_with_path_and_offset(bench: tuple[Worker, Pass]) -> None:
     worker, pass_time = bench
     found: list[int | Exception] = []
     worker.submit(meet_damage, 7, found.append)
@@ -159,7 +159,7 @@ def test_damage_that_a_job_meets_is_handed_over_with_its_place(bench: tuple[Work
     assert found[1] == 2
 
 
-def test_every_error_of_ours_can_go_from_one_process_to_another() -> None:
+def test_every_kvbus_error_can_be_copied_between_processes() -> None:
     for kind in (each for each in every_kind(KvbusError) if each.__module__ == KvbusError.__module__):
         error = CorruptionError("bad", "file", 3) if issubclass(kind, CorruptionError) else kind("what is wrong")
         copied = deepcopy(error)
@@ -170,7 +170,7 @@ def every_kind(kind: type[KvbusError]) -> list[type[KvbusError]]:
     return [kind, *(each for heir in kind.__subclasses__() for each in every_kind(heir))]
 
 
-def test_a_process_that_cannot_be_started_is_a_dead_one() -> None:
+def test_failure_to_start_the_process_is_reported_as_worker_death() -> None:
     found: list[int | Exception] = []
 
     async def run_out_of_files() -> None:
@@ -209,11 +209,11 @@ if __name__ == "__main__":
 """
 
 
-def test_a_killed_nodes_helpers_say_nothing_in_its_log(tmp_path: Path) -> None:
+def test_child_processes_of_a_killed_node_write_nothing_to_stderr(tmp_path: Path) -> None:
     script = tmp_path / "node.py"
     script.write_text(KILLED_NODE)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    # The output ends when the last of them has ended.
+    # The call returns only when the last child process has exited and closed the output pipes.
     done = subprocess.run(
         [sys.executable, str(script)], env=environment, capture_output=True, text=True, timeout=60, check=False
     )

@@ -1,4 +1,4 @@
-"""``python -m tests.mutants``: plants each bug of the catalogue and shows which seed catches it."""
+"""The mutation test runner, ``python -m tests.mutants``. It injects each bug and reports which seed detects it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEEDS = 200
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What became of one mutant; ``seed`` None: nothing caught it."""
+    """The result for one mutant. ``seed`` is None if the mutant was not detected."""
 
     seed: int | None
     by: str
@@ -29,7 +29,7 @@ class Trial:
 
 
 def try_out(mutant: Mutant) -> Trial:
-    """Run one trial in a process of its own, because a planted bug stays."""
+    """Run one trial in a separate process, because an injected bug cannot be removed."""
     begun = monotonic()
     command = [sys.executable, "-m", "tests.mutants.trial", mutant.name, str(SEEDS)]
     run = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -41,7 +41,7 @@ def try_out(mutant: Mutant) -> Trial:
 
 
 def main() -> int:
-    """Try all mutants, or those that are named; return 1 if one is not caught."""
+    """Run the named mutants, or all of them, and return 1 if any mutant is not detected."""
     names = sys.argv[1:] or [each.name for each in CATALOGUE]
     chosen = [each for each in CATALOGUE if each.name in names]
     if len(chosen) < len(names):

@@ -1,4 +1,8 @@
-"""All planted bugs. Each must be caught, by the campaign or by the test that it names; else a check has a hole."""
+"""The list of all mutants.
+
+Each mutant must be detected by the campaign or by the test that it names. An undetected mutant reveals a gap in the
+checks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs planted into Raft and the CP mode."""
+"""Mutants of Raft and the CP mode."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 _AT_ONCE = Lsn(0)
 _PROMISES = ("linearizable", "revisions grow", "leaders", "convergence", "availability")
 _REPLACED = (*_PROMISES, "machine")
-"""Where a committed entry is replaced, the machine says so itself, and ends."""
+"""If a committed entry is replaced, the state machine detects this itself and stops."""
 _FAULTS = "tests/sim/test_raft_faults.py"
 
 
@@ -36,7 +36,7 @@ def _send_at_once(kind: type[Message]) -> Callable[[], None]:
 
 
 def reads_unconfirmed() -> None:
-    """A leader answers reads without asking whether it still is one."""
+    """A leader serves reads without confirming that it is still the leader."""
 
     def confirmed_reads(self: Leader) -> list[object]:
         return self.reads()
@@ -45,13 +45,13 @@ def reads_unconfirmed() -> None:
 
 
 def follower_reads_behind() -> None:
-    """A follower answers gets from what it has applied, whatever the leader has committed."""
+    """A follower serves gets from its applied state and ignores the leader's commit index."""
     original = LocalReads._read_index
     replace_method(LocalReads, "_read_index", lambda *given: min(original(*given), 1))
 
 
 def any_term_confirms() -> None:
-    """A replica that is in another term confirms a get."""
+    """A replica in a different term confirms a get."""
     original = LocalReads._read_index
 
     def read_index(self: LocalReads, number: int, term: int, commit: int) -> int:
@@ -61,7 +61,7 @@ def any_term_confirms() -> None:
 
 
 def any_answer_confirms() -> None:
-    """An answer to an earlier heartbeat confirms what was asked later."""
+    """A response to an earlier heartbeat confirms a read that was requested later."""
     original = Group._take_answer
 
     def take_answer(self: Group, lead: Leader, peer: NodeIndex, message: Any, *given: Any) -> None:
@@ -73,7 +73,7 @@ def any_answer_confirms() -> None:
 
 
 def read_before_own_commit() -> None:
-    """A new leader answers reads before it has committed anything."""
+    """A new leader serves reads before it has committed an entry of its own term."""
     original = Group._tally
 
     def tally(self: Group, out: Output) -> None:
@@ -87,7 +87,7 @@ def read_before_own_commit() -> None:
 
 
 def one_copy_is_enough() -> None:
-    """An entry counts as committed as soon as the leader has it."""
+    """An entry counts as committed as soon as it is durable on the leader."""
 
     def committed(self: Leader) -> int:
         return self._log.durable if self._log.durable >= self.start else 0
@@ -96,7 +96,7 @@ def one_copy_is_enough() -> None:
 
 
 def learners_count() -> None:
-    """A replica that may have forgotten everything votes and acknowledges like any other."""
+    """A learner, which may have lost its state, votes and acknowledges entries like a voter."""
     original = quorum.reached
 
     def reached(values: Any, learners: Any) -> Any:
@@ -108,7 +108,7 @@ def learners_count() -> None:
 
 
 def cas_unchecked() -> None:
-    """A cas writes whatever the revision is."""
+    """A cas writes regardless of the current revision."""
     original = entries.decode
 
     def decode(entry: bytes) -> entries.Change:
@@ -119,7 +119,7 @@ def cas_unchecked() -> None:
 
 
 def write_repeated() -> None:
-    """A write whose leader's link was lost is sent to the next one."""
+    """A forwarded write is sent to the next leader after the link to the previous leader is lost."""
     original = Requests.links_lost
 
     def links_lost(self: Requests, peers: Any, now: float, output: Output, out: Any) -> None:
@@ -133,7 +133,7 @@ def write_repeated() -> None:
 
 
 def forwarded_twice() -> None:
-    """A forwarded write that comes twice is done twice."""
+    """A forwarded write that arrives twice is applied twice."""
     original = CpMode._serve_forward
 
     def serve_forward(self: CpMode, *given: Any) -> None:
@@ -144,26 +144,26 @@ def forwarded_twice() -> None:
 
 
 def snapshot_taken_again() -> None:
-    """A replica takes a snapshot also where it has entries behind its end."""
+    """A replica installs a snapshot although its log already extends beyond the snapshot."""
     replace_function(snapshots._has_all, lambda group, place, index_term: False)
 
 
 MUTANTS = [
     Mutant(
-        "cp-reads-unconfirmed", "a deposed leader answers reads", reads_unconfirmed,
+        "cp-reads-unconfirmed", "a deposed leader serves reads", reads_unconfirmed,
         test="tests/sim/test_cp_campaign.py::test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value",
     ),
-    Mutant("cp-follower-reads-behind", "a follower reads too soon", follower_reads_behind, _PROMISES, "cp"),
+    Mutant("cp-follower-reads-behind", "a follower serves stale reads", follower_reads_behind, _PROMISES, "cp"),
     Mutant(
         "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
         test="tests/sim/test_cp_fast_paths.py::test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term",
     ),
-    Mutant("cp-one-copy-is-enough", "the leader's copy commits an entry", one_copy_is_enough, _REPLACED, "cp"),
-    Mutant("cp-cas-unchecked", "a cas does not look at the revision", cas_unchecked, _PROMISES, "cp"),
-    Mutant("cp-write-repeated", "a write of unknown outcome is repeated", write_repeated, _PROMISES, "cp"),
-    Mutant("cp-forwarded-twice", "a forwarded write is done as often as it comes", forwarded_twice, _PROMISES, "cp"),
+    Mutant("cp-one-copy-is-enough", "the leader commits without a majority", one_copy_is_enough, _REPLACED, "cp"),
+    Mutant("cp-cas-unchecked", "a cas ignores the revision", cas_unchecked, _PROMISES, "cp"),
+    Mutant("cp-write-repeated", "a write with an unknown outcome is retried", write_repeated, _PROMISES, "cp"),
+    Mutant("cp-forwarded-twice", "a duplicate forwarded write is applied again", forwarded_twice, _PROMISES, "cp"),
     Mutant(
-        "raft-snapshot-taken-again", "a snapshot that comes again takes entries back", snapshot_taken_again,
+        "raft-snapshot-taken-again", "a duplicate snapshot discards newer entries", snapshot_taken_again,
         ("logs", "convergence"), "cp",
     ),
     Mutant(
@@ -171,7 +171,7 @@ MUTANTS = [
         test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away",
     ),
     Mutant(
-        "raft-vote-not-durable", "a vote leaves before it is durable", _send_at_once(VoteAnswer),
+        "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteAnswer),
         test=f"{_FAULTS}::test_power_cuts_during_elections_give_no_term_two_leaders",
     ),
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS = [
         test="tests/sim/test_raft.py::test_one_history_whatever_fails",
     ),
     Mutant(
-        "raft-any-answer-confirms", "late heartbeat answers confirm reads", any_answer_confirms,
+        "raft-any-answer-confirms", "late heartbeat responses confirm reads", any_answer_confirms,
         test=f"{_FAULTS}::test_late_and_doubled_answers_confirm_no_read",
     ),
     Mutant(

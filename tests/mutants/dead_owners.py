@@ -1,4 +1,4 @@
-"""Bugs planted in what others do while a key's owners are away, and in the collection of deleted keys."""
+"""Mutants of the sloppy quorum, hinted handoff and tombstone garbage collection."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
 def fallback_says_absent() -> None:
-    """A node that never had a key's copy says that there is none."""
+    """A fallback node that never stored a key reports the key as absent."""
     replace_function(sloppy_quorum.knows_absence, lambda replicas, answered: bool(answered))
     replace_function(sloppy_quorum.unknown_deletes, lambda located, current: [])
 
 
 def changed_copy_removed() -> None:
-    """What was written while its older version was handed over is removed with it."""
+    """Hinted handoff removes a record that was overwritten while its older version was being handed off."""
     original = Replica.forget
 
     def forget(self: Replica, keys: list[bytes], records: list[bytes]) -> int:
@@ -32,7 +32,7 @@ def changed_copy_removed() -> None:
 
 
 def handed_to_those_there() -> None:
-    """Copies are removed as soon as those owners have them that can be reached, if any."""
+    """Hinted handoff removes records as soon as the reachable owners have them, even if no owner is reachable."""
     original = HandOff._hand_over
 
     def hand_over(self: HandOff, head: bytes) -> Generator[Ask | None, bytes, None]:
@@ -47,7 +47,7 @@ def handed_to_those_there() -> None:
 
 
 def owners_asked_only() -> None:
-    """Collection asks a key's owners, and waits for no other node, which may hold an old copy."""
+    """Tombstone garbage collection asks only a key's owners, although other nodes may hold an old version."""
     others = Collection._others
 
     def reachable(self: Collection) -> list[NodeIndex]:
@@ -71,20 +71,20 @@ _SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/te
 MUTANTS = [
     Mutant(
         "fallback-says-absent",
-        "a node without a copy answers for absent owners: no such key",
+        "a fallback node reports an unknown key as absent",
         fallback_says_absent,
         test=_SLOPPY_QUORUM + "test_a_fallback_without_a_copy_never_says_absent",
     ),
     Mutant(
         "changed-copy-removed",
-        "hand-off removes what was written meanwhile",
+        "hinted handoff removes a concurrent write",
         changed_copy_removed,
         test=_SLOPPY_QUORUM + "test_what_is_written_while_it_is_handed_home_is_kept",
     ),
-    Mutant("handed-to-those-there", "hand-off removes copies that not all owners have", handed_to_those_there),
+    Mutant("handed-to-those-there", "hinted handoff removes records that an owner lacks", handed_to_those_there),
     Mutant(
         "owners-asked-only",
-        "collection asks no other nodes than owners",
+        "tombstone collection asks only the owners",
         owners_asked_only,
         test=_COLLECTION + "test_an_old_copy_at_a_fallback_that_was_cut_off_does_not_bring_the_value_back",
     ),

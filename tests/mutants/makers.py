@@ -1,4 +1,4 @@
-"""Bugs planted by those who wrote the code."""
+"""Mutants that were designed with knowledge of the implementation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
 def lost_dot() -> None:
-    """The join of a record leaves one of its siblings' dots out."""
+    """The joined context of a record omits the dot of one sibling."""
     original = siblings._joined
 
     def joined(record: bytes, chosen: Sequence[siblings.Span] | None = None) -> Context:
@@ -39,7 +39,7 @@ def lost_dot() -> None:
 
 
 def vector_in_reply() -> None:
-    """A put answers with the whole record's clock, so that its client deletes what it never saw."""
+    """A put returns the vector clock of the whole record, so its client can delete versions that it never saw."""
     original = siblings._coordinate_any
 
     def coordinate_any(*given: Any) -> tuple[bytes, bytes]:
@@ -50,7 +50,7 @@ def vector_in_reply() -> None:
 
 
 def skipped_sync() -> None:
-    """The log says that it is synced and is not."""
+    """The commit log reports that it is synced without calling fsync."""
 
     def sync(self: commit_log.CommitLog) -> None:
         self._synced_end = self._end
@@ -59,7 +59,7 @@ def skipped_sync() -> None:
 
 
 def w_counted_wrong() -> None:
-    """One node less than was asked for is enough."""
+    """A quorum is met with one node fewer than required."""
 
     def met_by(self: quorum.Requirement, answered: int) -> bool:
         return all((answered & mask).bit_count() >= max(1, count - 1) for mask, count in self.clauses)
@@ -68,7 +68,7 @@ def w_counted_wrong() -> None:
 
 
 def replay_skipped() -> None:
-    """A start does not read the log's last segment."""
+    """Recovery does not replay the last segment of the commit log."""
     original = log_recovery._replay_segment
 
     def replay(disk: Any, segment: int, known_end: int | None, last_lsn: int, sink: Any) -> tuple[int, int, bytes]:
@@ -78,7 +78,7 @@ def replay_skipped() -> None:
 
 
 def epoch_reused() -> None:
-    """A start after a crash goes on with the incarnation, and so with the epochs, of the one before."""
+    """After a crash, a node reuses its previous incarnation and therefore its previous epochs."""
     original = identity.IdentityFile.start
 
     def start(self: IdentityFile, *given: Any) -> NodeIdentity:
@@ -91,7 +91,7 @@ def epoch_reused() -> None:
 
 
 def failed_index_acknowledged() -> None:
-    """One acknowledgement stands for the whole batch, also for what the replica could not store."""
+    """An acknowledgement covers the whole batch, including the records that the replica could not store."""
     original = frames.read_ack
 
     def read_ack(*given: Any) -> tuple[tuple[int, ...], dict[bytes, bytes]]:
@@ -101,7 +101,7 @@ def failed_index_acknowledged() -> None:
 
 
 def promised_before_durable() -> None:
-    """What waits for the log is done at once."""
+    """Actions that must wait for the commit log run immediately."""
 
     def when_durable(self: commit_waiters.CommitWaiters, lsn: int, act: commit_waiters.Durable) -> None:
         act(True, 0.0, Effects())
@@ -111,7 +111,7 @@ def promised_before_durable() -> None:
 
 
 def own_copy_counted_twice() -> None:
-    """A write that this node has stored counts as stored by the next replica too."""
+    """A write that the coordinator has stored also counts as stored by the next replica."""
     original = Batch.take_answer
 
     def take_answer(self: Batch, node: Any) -> bool:
@@ -124,7 +124,7 @@ def own_copy_counted_twice() -> None:
 
 
 def sibling_dropped() -> None:
-    """A merge of two records keeps the newest two siblings only."""
+    """A merge of two records keeps only the two newest siblings."""
     original = assemble
 
     def newest(parts: Sequence[bytes]) -> bytes:
@@ -134,7 +134,7 @@ def sibling_dropped() -> None:
 
 
 def recovered_tail_unsynced() -> None:
-    """A start builds on records that the process before it had not synced."""
+    """A restarted node relies on log records that the previous process had not synced."""
 
     def sync(self: MemoryDisk, path: str) -> None:
         return
@@ -143,7 +143,7 @@ def recovered_tail_unsynced() -> None:
 
 
 def collected_by_timer() -> None:
-    """Each node forgets deleted keys by itself, after the grace time."""
+    """Each node purges tombstones after the grace period without consulting the other nodes."""
 
     def others(self: Collection) -> list[NodeIndex]:
         return []
@@ -152,21 +152,21 @@ def collected_by_timer() -> None:
 
 
 MUTANTS = [
-    Mutant("recovered-tail-unsynced", "a start leaves the last process's tail unsynced", recovered_tail_unsynced),
-    Mutant("lost-dot", "a record's join leaves a sibling's dot out", lost_dot),
-    Mutant("vector-in-reply", "a put answers with the record's clock", vector_in_reply),
+    Mutant("recovered-tail-unsynced", "recovery does not fsync the log tail", recovered_tail_unsynced),
+    Mutant("lost-dot", "a record's context omits a sibling's dot", lost_dot),
+    Mutant("vector-in-reply", "a put returns the whole record's vector clock", vector_in_reply),
     Mutant("skipped-sync", "the log is never synced", skipped_sync),
-    Mutant("w-counted-wrong", "one node less than W or R is enough", w_counted_wrong),
-    Mutant("replay-skipped", "a start ignores the log's last segment", replay_skipped),
-    Mutant("epoch-reused", "an unclean start goes on with the old epochs", epoch_reused),
+    Mutant("w-counted-wrong", "a quorum needs one node fewer than W or R", w_counted_wrong),
+    Mutant("replay-skipped", "recovery skips the last log segment", replay_skipped),
+    Mutant("epoch-reused", "a node reuses its epochs after a crash", epoch_reused),
     Mutant("failed-index-acknowledged", "an ack hides the operations that failed", failed_index_acknowledged),
-    Mutant("promised-before-durable", "answers do not wait for the log", promised_before_durable),
+    Mutant("promised-before-durable", "replies do not wait for the commit log", promised_before_durable),
     Mutant("own-copy-counted-twice", "W counts one node twice", own_copy_counted_twice),
     Mutant(
         "collected-by-timer",
-        "deleted keys are forgotten without asking anybody",
+        "tombstones are purged without asking other nodes",
         collected_by_timer,
         test="tests/sim/test_tombstone_gc.py::test_nothing_is_collected_without_one_of_the_members_and_stats_name_it",
     ),
-    Mutant("sibling-dropped", "a merge keeps two siblings only", sibling_dropped),
+    Mutant("sibling-dropped", "a merge keeps only two siblings", sibling_dropped),
 ]

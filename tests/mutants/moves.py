@@ -1,4 +1,4 @@
-"""Bugs planted into the moves of replicas between nodes."""
+"""Mutants of rebalancing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _OWNERSHIP = "tests/unit/ap/test_ownership.py"
 
 
 def taker_counts_at_once() -> None:
-    """A node answers for a partition as soon as the topology names it, whatever it has yet."""
+    """A target node serves a partition as soon as the topology names it as an owner, even before it has the data."""
     original = Ownership._refuses
 
     def refuses(self: Ownership, partition: int, epoch: int) -> bool:
@@ -26,7 +26,7 @@ def taker_counts_at_once() -> None:
 
 
 def giver_goes_on_counting() -> None:
-    """A node whose copy has moved answers coordinators that have not heard of it, beside the new owner."""
+    """After a move, the source node still responds to coordinators with the old topology, as does the new owner."""
     original = Ownership.renew
 
     def renew(self: Ownership) -> None:
@@ -37,7 +37,7 @@ def giver_goes_on_counting() -> None:
 
 
 def carried_without_vote() -> None:
-    """A replica goes on at another node without the vote that it had given in its term."""
+    """A Raft replica moves to another node without the vote that it cast in its current term."""
     original = target.Taking._take_entries
 
     def take_entries(self: target.Taking, number: int, copy: target.Copy, payload: bytes, now: float) -> None:
@@ -51,15 +51,15 @@ def carried_without_vote() -> None:
 
 MUTANTS = [
     Mutant(
-        "taker-counts-at-once", "a new owner answers before it has anything", taker_counts_at_once,
+        "taker-counts-at-once", "a new owner serves a partition before it has the data", taker_counts_at_once,
         test=f"{_OWNERSHIP}::test_a_taker_counts_for_nothing_until_it_has_what_the_last_owner_had",
     ),
     Mutant(
-        "giver-goes-on-counting", "the last owner answers beside the new one", giver_goes_on_counting,
+        "giver-goes-on-counting", "the previous owner still counts towards quorums", giver_goes_on_counting,
         test=f"{_OWNERSHIP}::test_neither_giver_nor_taker_counts_for_requests_from_before_the_move_and_those_who_stay_do",
     ),
     Mutant(
-        "cp-carried-without-vote", "a carried replica may vote twice in a term", carried_without_vote,
+        "cp-carried-without-vote", "a moved replica can vote twice in a term", carried_without_vote,
         test="tests/unit/cp/test_rebalancing_target.py::test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote",
     ),
 ]  # fmt: skip

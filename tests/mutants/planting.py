@@ -1,4 +1,4 @@
-"""How a bug is planted: a function or method is replaced for the length of one process."""
+"""Helpers that inject a bug by replacing a function or method for the lifetime of the process."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ BROKEN_PROMISES = ("recovery", "honest", "durable", "visible", "shown", "replace
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One planted bug. ``what`` says in a few words what is wrong; ``plant`` breaks this process.
+    """One injected bug. ``what`` describes the bug briefly, and ``plant`` injects it into the current process.
 
-    ``by`` names the checkers that may claim to have caught it: a bug that only slows the cluster down, or makes a
-    machine fall over its own feet, has not shown what it was planted for. ``mode`` and ``theme`` configure the
-    campaign. If ``test`` is a pytest node id, that test runs instead of the campaign.
+    ``by`` names the checkers whose failure counts as a detection. A mutant that only slows the cluster down or crashes
+    a state machine has not shown the violation that it was written for. ``mode`` and ``theme`` configure the campaign.
+    If ``test`` is a pytest node id, that test runs instead of the campaign.
     """
 
     name: str
@@ -30,7 +30,7 @@ class Mutant:
 
 
 def replace_function(original: Callable[..., Any], planted: Callable[..., Any]) -> None:
-    """Put ``planted`` in the place of a module's function, also where other modules have imported it."""
+    """Replace a function with ``planted`` in its own module and in every module that has imported it."""
     places = [
         (module, name)
         for module_name, module in list(sys.modules.items())
@@ -45,10 +45,10 @@ def replace_function(original: Callable[..., Any], planted: Callable[..., Any]) 
 
 
 def replace_method(owner: type, name: str, planted: Callable[..., Any]) -> None:
-    """Put ``planted`` in the place of a class's own method.
+    """Replace a method that ``owner`` itself defines with ``planted``.
 
     Raises:
-        LookupError: the class has no such method; the mutant must follow the code.
+        LookupError: The class does not define the method, so the mutant must be updated to match the code.
     """
     if name not in vars(owner):
         raise LookupError(f"{owner.__name__} has no {name}; has it been renamed?")

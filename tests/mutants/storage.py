@@ -1,4 +1,4 @@
-"""Bugs planted in the log-structured engine."""
+"""Mutants of the LSM engine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
 def manifest_edit_dropped() -> None:
-    """The manifest does not get every third edit."""
+    """Every third edit is not written to the manifest."""
     original = Manifest.append
     edits = 0
 
@@ -35,7 +35,7 @@ def manifest_edit_dropped() -> None:
 
 
 def bloom_on_half_the_keys() -> None:
-    """A table's filter knows every other key."""
+    """A table's Bloom filter contains only every second key."""
     original = Filter.of_hashes
 
     def of_hashes(hashes: Sequence[int]) -> Filter:
@@ -45,7 +45,7 @@ def bloom_on_half_the_keys() -> None:
 
 
 def older_record_wins() -> None:
-    """Of equal keys a compaction keeps what the oldest run holds."""
+    """If a key is in several runs, a compaction keeps the record from the oldest run."""
     original = compaction.compact
 
     def compact(task: compaction.CompactionTask) -> list[TableMeta]:
@@ -55,12 +55,12 @@ def older_record_wins() -> None:
 
 
 def names_not_durable() -> None:
-    """Nobody syncs the directory."""
+    """The directory is never synced."""
     replace_method(MemoryDisk, "sync_folder", lambda self, folder="": None)
 
 
 def table_not_synced() -> None:
-    """A table counts before its bytes are safe."""
+    """A table is installed without being synced."""
     original = TableWriter.finish
 
     def finish(self: TableWriter, lsn: int) -> TableMeta:
@@ -82,7 +82,7 @@ class _NeverSynced:
 
 
 def segments_removed_before_the_edit() -> None:
-    """A flush removes its log segments before the manifest says that the tables count."""
+    """A flush removes its log segments before the manifest lists the new tables."""
     original = Catalog.install
 
     def install(self: Catalog, edit: Edit) -> None:
@@ -97,17 +97,17 @@ def segments_removed_before_the_edit() -> None:
 
 
 def frozen_memtable_not_read() -> None:
-    """What waits for its flush is not looked at."""
+    """Reads skip the frozen memtables that are waiting to be flushed."""
     replace_method(Memtables, "multi_get", lambda self, keys: self.active.multi_get(keys))
 
 
 def written_key_stays_cached() -> None:
-    """A record that was read from a table stays in the row cache although its key is written again."""
+    """A write does not remove the key's old record from the row cache."""
     replace_method(RowCache, "forget", lambda self, keys: None)
 
 
 def flushed_record_comes_back() -> None:
-    """A record that goes over from a flushed memtable to the row cache may have been replaced meanwhile."""
+    """A record moves from a flushed memtable to the row cache even if it has been overwritten since."""
 
     def drain_flushed(self: Memtables, most: int) -> dict[bytes, bytes]:
         taken = {} if self.flushed is None else self.flushed.take_out(most)
@@ -119,7 +119,7 @@ def flushed_record_comes_back() -> None:
 
 
 def flush_skips_a_segment() -> None:
-    """A flush reads the last of its segments only."""
+    """A flush reads only the last of its log segments."""
     original = flush.flush
 
     def last_only(task: flush.FlushTask) -> list[TableMeta]:
@@ -129,7 +129,7 @@ def flush_skips_a_segment() -> None:
 
 
 def segment_too_many() -> None:
-    """With the flushed segments the open one goes."""
+    """A flush removes the open log segment together with the flushed segments."""
     original = Catalog.install
 
     def install(self: Catalog, edit: Edit) -> None:
@@ -141,7 +141,7 @@ def segment_too_many() -> None:
 
 
 def input_kept() -> None:
-    """A compaction's last input, which is in the level of its output or the oldest run, stays in use."""
+    """A compaction's last input, which is in the output level or in the oldest run, stays in use."""
     original = Maintenance._install
 
     def install(self: Maintenance, edit: Edit) -> None:
@@ -154,15 +154,17 @@ def input_kept() -> None:
 
 MUTANTS = [
     Mutant("manifest-edit-dropped", "the manifest misses every third edit", manifest_edit_dropped),
-    Mutant("bloom-on-half", "a filter knows every other key", bloom_on_half_the_keys),
+    Mutant("bloom-on-half", "a Bloom filter omits every second key", bloom_on_half_the_keys),
     Mutant("older-record-wins", "a compaction keeps the older of two records", older_record_wins),
-    Mutant("names-not-durable", "nobody syncs the directory", names_not_durable),
-    Mutant("table-not-synced", "a table counts before its bytes are safe", table_not_synced),
-    Mutant("segments-removed-first", "log segments go before the edit is written", segments_removed_before_the_edit),
-    Mutant("frozen-not-read", "what waits for its flush is not read", frozen_memtable_not_read),
-    Mutant("written-key-stays-cached", "a key that is written stays in the row cache", written_key_stays_cached),
-    Mutant("flushed-record-comes-back", "a flushed record comes back after a newer one", flushed_record_comes_back),
-    Mutant("flush-skips-segment", "a flush reads the last segment only", flush_skips_a_segment),
+    Mutant("names-not-durable", "the directory is never synced", names_not_durable),
+    Mutant("table-not-synced", "a table is installed without an fsync", table_not_synced),
+    Mutant(
+        "segments-removed-first", "log segments are removed before the manifest edit", segments_removed_before_the_edit
+    ),
+    Mutant("frozen-not-read", "reads skip frozen memtables", frozen_memtable_not_read),
+    Mutant("written-key-stays-cached", "a write does not invalidate the row cache", written_key_stays_cached),
+    Mutant("flushed-record-comes-back", "a flushed record hides a newer one", flushed_record_comes_back),
+    Mutant("flush-skips-segment", "a flush reads only the last segment", flush_skips_a_segment),
     Mutant("segment-too-many", "a flush removes one log segment too many", segment_too_many),
     Mutant("input-kept", "a compaction's last input stays in use", input_kept),
 ]

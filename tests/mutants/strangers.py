@@ -1,4 +1,4 @@
-"""Bugs planted by somebody who has not written the code: a tired engineer's, and known ones of other stores."""
+"""Mutants that model typical programming mistakes and known bugs of other stores."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _CONTEXT_ENTRIES = 4
 
 
 def demand_as_target() -> None:
-    """A quorum that a request demands is met halfway, as the keyspace's own would be."""
+    """A strict quorum in a request is treated as a best-effort quorum, like the keyspace's default."""
     original = quorum.requirement
 
     def requirement(**given: Any) -> Requirement:
@@ -48,7 +48,7 @@ def demand_as_target() -> None:
 
 
 def columns_cut_askew() -> None:
-    """Operations that one tick brought for several replica sets get each other's keys."""
+    """Operations that arrive in one tick for different replica sets receive each other's keys."""
     original = Locator.locate
 
     def locate(self: Locator, columns: Any) -> list[Located]:
@@ -60,7 +60,7 @@ def columns_cut_askew() -> None:
 
 
 def one_batch_early() -> None:
-    """What waits for the log's next batch is told that it is durable, too."""
+    """Waiters for the next batch of the commit log are also notified that their batch is durable."""
     original = CommitWaiters.take
 
     def take(self: CommitWaiters, tick: Tick, out: Effects) -> None:
@@ -71,7 +71,7 @@ def one_batch_early() -> None:
 
 
 def answered_before_sync() -> None:
-    """A step ends with all answers that should have waited for its commit."""
+    """A step sends all replies that should wait for its commit."""
     original = ApMode.step
 
     def step(self: ApMode, tick: Tick, out: Effects) -> None:
@@ -85,7 +85,7 @@ def answered_before_sync() -> None:
 
 
 def degraded_unsaid() -> None:
-    """No reply says that it missed its targets."""
+    """Replies are never marked as degraded, even if they missed their best-effort quorum."""
     original = client_replies.encode_reply
 
     def encode_reply(call: Call, reply_bytes: int) -> bytes:
@@ -96,7 +96,7 @@ def degraded_unsaid() -> None:
 
 
 def packed_reply_out_of_order() -> None:
-    """A batch's answers come in the order in which their parts were done: the last key's first."""
+    """The results in a batch reply are in order of completion, with the last key first."""
     original = client_replies._fill_batch
 
     def fill_batch(reply: dict[str, object], call: Call, reply_bytes: int) -> None:
@@ -108,13 +108,13 @@ def packed_reply_out_of_order() -> None:
 
 
 def timeout_said_definite() -> None:
-    """A timeout promises that nothing was applied (an etcd client of old: a retry after it ran twice)."""
+    """A timeout is reported as a definite failure. In an old etcd client, a retry then applied a write twice."""
     original = client_replies.error_map
     replace_function(original, lambda error: {**original(error), "definite": True})
 
 
 def batch_number_reused() -> None:
-    """A batch takes the lowest number that is free, and a late answer counts for whoever has it now."""
+    """A batch uses the lowest free number, so a late response counts for the batch that now has that number."""
 
     def new_batch(self: ApMode) -> BatchId:
         found = self._coordination
@@ -125,12 +125,12 @@ def batch_number_reused() -> None:
 
 
 def lease_outlives_failed_append() -> None:
-    """A node whose append failed goes on with its epochs, also after the clean stop and start that fix it."""
+    """A node keeps its epochs after a failed log append, even after the clean restart that clears the failure."""
     replace_method(EpochLease, "end", lambda self: None)
 
 
 def epoch_continued_after_crash() -> None:
-    """A node continues whatever epoch of its own it finds in a record (riak_kv issue 679)."""
+    """A node continues any of its own epochs that it finds in a record (riak_kv issue 679)."""
     original = EpochLease.__init__
 
     def begin(self: EpochLease, *block: int) -> None:
@@ -141,7 +141,7 @@ def epoch_continued_after_crash() -> None:
 
 
 def tombstone_is_absent() -> None:
-    """A merge takes a deletion for nothing (Cassandra, with a grace of zero seconds)."""
+    """A merge treats a tombstone as a missing record, like Cassandra with a grace period of zero seconds."""
     original = siblings.merge
 
     def is_deletion(record: bytes) -> bool:
@@ -156,7 +156,7 @@ def tombstone_is_absent() -> None:
 
 
 def newer_timestamp_wins() -> None:
-    """A merge keeps the newest of concurrent versions (Cassandra's rule in a store that promises siblings)."""
+    """A merge applies last write wins to concurrent versions, as Cassandra does, although siblings are promised."""
     original = records.assemble
 
     def newest(parts: list[bytes]) -> bytes:
@@ -166,7 +166,7 @@ def newer_timestamp_wins() -> None:
 
 
 def cap_drops_siblings() -> None:
-    """A put over the cap of siblings drops the first ones and is acknowledged."""
+    """A put that exceeds the sibling limit drops the first siblings and is acknowledged."""
     original = siblings._coordinate_any
 
     def coordinate_any(
@@ -180,7 +180,7 @@ def cap_drops_siblings() -> None:
 
 
 def delete_takes_all() -> None:
-    """A delete with a context removes all that its coordinator holds, not only what its client had seen."""
+    """A delete with a context removes all versions on its coordinator, including those its client has not seen."""
     original = siblings.coordinate
 
     def coordinate(current: bytes | None, context: bytes | None, value: bytes | None, *rest: Any) -> Any:
@@ -190,7 +190,7 @@ def delete_takes_all() -> None:
 
 
 def context_cut() -> None:
-    """Contexts that grow too long lose their oldest entries wherever they are written down (Riak, pruning early)."""
+    """Long contexts lose their oldest entries whenever they are serialized, like premature pruning in Riak."""
     original = Context.to_bytes
 
     def to_bytes(self: Context) -> bytes:
@@ -201,7 +201,7 @@ def context_cut() -> None:
 
 
 def forward_answered_early() -> None:
-    """A write is answered when it has been forwarded."""
+    """A write is acknowledged as soon as it has been forwarded."""
     original = Forwarding.start
 
     def start(self: Forwarding, batch_id: BatchId, replicas: Any, columns: Any, now: float, out: Effects) -> None:
@@ -214,12 +214,12 @@ def forward_answered_early() -> None:
 
 
 def deadline_never_fires() -> None:
-    """What was forwarded and never answered is kept for ever."""
+    """A forwarded request that gets no response never times out."""
     replace_method(Forwarding, "sweep", lambda self, now, out: None)
 
 
 def hedge_counts_twice() -> None:
-    """A replica that is slow counts as soon as another one is asked in its place."""
+    """A slow replica counts towards the quorum as soon as a hedged read is sent to another replica."""
     original = Reads._ask_next
 
     def ask_next(self: Reads, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
@@ -233,7 +233,7 @@ def hedge_counts_twice() -> None:
 
 
 def page_begins_too_late() -> None:
-    """A scan takes a key and a byte of ones for the next key's place, and misses the longer keys in between."""
+    """A scan resumes at the last key plus the byte 0xFF, so it skips the longer keys in between."""
     original = Scans._answer
 
     def answer(self: Scans, batch: Any, resume_at: bytes | None, now: float, out: Effects) -> None:
@@ -243,12 +243,12 @@ def page_begins_too_late() -> None:
 
 
 def torn_tail_accepted() -> None:
-    """Nobody checks the log's checksums."""
+    """The checksums of the commit log are never verified."""
     replace_function(log_format._record_crc, lambda segment, offset, head, payload: 0)
 
 
 def last_record_not_replayed() -> None:
-    """Replay stops one record short of the newest segment's end."""
+    """Replay skips the last record of the newest segment."""
     original = log_reader.read_records
 
     def read_records(file: ReadFile, segment: int, end: int) -> Iterator[log_format.LogRecord]:
@@ -259,12 +259,12 @@ def last_record_not_replayed() -> None:
 
 
 def failed_append_kept() -> None:
-    """What the full disk refused stays in memory and is read."""
+    """A write that failed on a full disk stays in the memtable and is visible to reads."""
     replace_method(Memtable, "take_back", lambda self, undo: None)
 
 
 def unknown_write_resent() -> None:
-    """A client sends a write again when its connection was lost before the answer."""
+    """A client resends a write if the connection is lost before the reply arrives."""
 
     def lost(self: ClientMachine, address: str, now: float) -> None:
         self._recognition.lost(address)
@@ -275,12 +275,12 @@ def unknown_write_resent() -> None:
 
 
 def lost_connection_said_definite() -> None:
-    """A client takes a lost connection for a write that nobody got."""
+    """A client reports a lost connection as a definite failure of the write."""
     replace_function(timeouts.unknown, lambda what, cause: Unreachable(what))
 
 
 def reply_by_order() -> None:
-    """A client takes each reply for that to its oldest request."""
+    """A client matches each reply to its oldest request."""
     original = ClientMachine.received
 
     def received(self: ClientMachine, address: str, body: bytes, now: float) -> None:
@@ -293,14 +293,14 @@ def reply_by_order() -> None:
 
 
 MUTANTS = [
-    Mutant("demand-as-target", "a demanded quorum may be missed", demand_as_target),
+    Mutant("demand-as-target", "a strict quorum is treated as best-effort", demand_as_target),
     Mutant("columns-cut-askew", "operations of one tick get each other's keys", columns_cut_askew),
-    Mutant("one-batch-early", "a batch that the log refused counts as durable", one_batch_early),
-    Mutant("answered-before-sync", "answers leave before the commit", answered_before_sync),
+    Mutant("one-batch-early", "a batch that the log rejected counts as durable", one_batch_early),
+    Mutant("answered-before-sync", "replies are sent before the commit", answered_before_sync),
     Mutant("degraded-unsaid", "replies hide that they are degraded", degraded_unsaid),
-    Mutant("packed-reply-out-of-order", "a batch's answers are in another order", packed_reply_out_of_order),
-    Mutant("timeout-said-definite", "a timeout says that nothing was applied", timeout_said_definite),
-    Mutant("batch-number-reused", "late answers count for another batch", batch_number_reused),
+    Mutant("packed-reply-out-of-order", "a batch's results are in the wrong order", packed_reply_out_of_order),
+    Mutant("timeout-said-definite", "a timeout is reported as a definite failure", timeout_said_definite),
+    Mutant("batch-number-reused", "late responses count for another batch", batch_number_reused),
     Mutant(
         "lease-outlives-failed-append",
         "a failed append does not end the epoch lease",
@@ -308,21 +308,25 @@ MUTANTS = [
         test="tests/sim/test_repairs.py"
         "::test_a_version_that_a_full_disk_did_not_take_is_not_numbered_again_after_a_clean_restart",
     ),
-    Mutant("epoch-continued-after-crash", "epochs of an earlier life are continued", epoch_continued_after_crash),
-    Mutant("tombstone-is-absent", "a merge takes a deletion for nothing", tombstone_is_absent),
-    Mutant("newer-timestamp-wins", "of concurrent versions the newest is kept", newer_timestamp_wins),
-    Mutant("cap-drops-siblings", "a put over the cap drops siblings", cap_drops_siblings),
-    Mutant("delete-takes-all", "a delete removes what its client never saw", delete_takes_all),
+    Mutant("epoch-continued-after-crash", "epochs from before a restart are reused", epoch_continued_after_crash),
+    Mutant("tombstone-is-absent", "a merge ignores tombstones", tombstone_is_absent),
+    Mutant("newer-timestamp-wins", "a merge keeps only the newest sibling", newer_timestamp_wins),
+    Mutant("cap-drops-siblings", "a put over the sibling limit drops siblings", cap_drops_siblings),
+    Mutant("delete-takes-all", "a delete removes versions its client never saw", delete_takes_all),
     Mutant("context-cut", "long contexts lose their oldest entries", context_cut),
-    Mutant("forward-answered-early", "a forwarded write is answered at once", forward_answered_early),
-    Mutant("deadline-never-fires", "what was forwarded is never given up", deadline_never_fires),
+    Mutant("forward-answered-early", "a forwarded write is acknowledged immediately", forward_answered_early),
+    Mutant("deadline-never-fires", "forwarded requests never time out", deadline_never_fires),
     Mutant("hedge-counts-twice", "a slow replica and its substitute both count", hedge_counts_twice),
-    Mutant("page-begins-too-late", "a scan's next page leaves keys out", page_begins_too_late),
+    Mutant("page-begins-too-late", "a scan's next page skips keys", page_begins_too_late),
     Mutant("torn-tail-accepted", "the log's checksums are not checked", torn_tail_accepted),
-    Mutant("last-record-not-replayed", "replay stops a record short", last_record_not_replayed),
-    Mutant("failed-append-kept", "memory keeps what the log refused", failed_append_kept),
+    Mutant("last-record-not-replayed", "replay skips the last record", last_record_not_replayed),
+    Mutant("failed-append-kept", "the memtable keeps a write that the log rejected", failed_append_kept),
     Mutant("unknown-write-resent", "a client repeats a write that may have arrived", unknown_write_resent),
-    Mutant("lost-connection-said-definite", "a client says failed for unknown", lost_connection_said_definite),
-    # Its client is handed what it cannot take, before a history could show it.
+    Mutant(
+        "lost-connection-said-definite",
+        "a client reports an unknown outcome as a failure",
+        lost_connection_said_definite,
+    ),
+    # The client fails on a reply of the wrong type before the history can show the bug.
     Mutant("reply-by-order", "a client matches replies by their order", reply_by_order, by=("machine",)),
 ]

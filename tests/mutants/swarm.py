@@ -1,4 +1,4 @@
-"""Bugs that kvbus once had, and that need a combination of features which only the swarm theme draws."""
+"""Mutants that restore past kvbus bugs. Each needs a feature combination that only the swarm theme generates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One mutant's trial, in a process of its own: campaign seeds until one of them catches it."""
+"""The trial of one mutant. It runs campaign seeds in a separate process until a seed detects the mutant."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tests.mutants.planting import Mutant
 
 
 def catch(mutant: Mutant, seeds: Sequence[int]) -> dict[str, object]:
-    """Plant the bug; return the first seed at which a checker that counts sees it, and which; None where none does."""
+    """Inject the bug, and return the first seed that detects it and the checkers that failed.
+
+    Only the checkers in ``mutant.by`` count. The seed is None if the bug is not detected.
+    """
     mutant.plant()
     if mutant.test:
         return _run_test(mutant)
@@ -30,7 +33,7 @@ def catch(mutant: Mutant, seeds: Sequence[int]) -> dict[str, object]:
 
 
 def _run_test(mutant: Mutant) -> dict[str, object]:
-    # The pytest plugin's package is here already, unlike in other runs.
+    # The package of the pytest plug-in is already imported here, so pytest warns that it cannot rewrite its asserts.
     quiet = ["-q", "-x", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
     with redirect_stdout(sys.stderr):
         is_caught = pytest.main([*quiet, mutant.test]) == pytest.ExitCode.TESTS_FAILED
@@ -39,7 +42,7 @@ def _run_test(mutant: Mutant) -> dict[str, object]:
 
 
 def main() -> None:
-    """Try the mutant that the first argument names, with as many seeds as the second one says."""
+    """Run the mutant named by the first argument with the number of seeds given by the second argument."""
     prepare()
     mutant = next(each for each in CATALOGUE if each.name == sys.argv[1])
     found = catch(mutant, range(1, int(sys.argv[2]) + 1))

@@ -1,4 +1,4 @@
-"""Bugs planted into what clients are told that watch keys."""
+"""Mutants of watch notifications."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.mutants.planting import Mutant, replace_method
 
 
 def loss_goes_untold() -> None:
-    """A node that does not remember so far back says that nothing has changed."""
+    """A node whose change log does not reach back to the watcher's position reports that nothing has changed."""
     original = ChangeLog.since
 
     def since(
@@ -21,7 +21,7 @@ def loss_goes_untold() -> None:
 
 
 def batches_go_untold() -> None:
-    """What comes in batches, as repairs do, is not told."""
+    """Changes that arrive in batches, such as repairs, are not reported to watchers."""
     original = ChangeLog.add
 
     def add(self: ChangeLog, keys: Iterable[bytes]) -> None:
@@ -33,8 +33,6 @@ def batches_go_untold() -> None:
 
 
 MUTANTS = [
-    Mutant(
-        "watch-loss-untold", "who watched a node before its restart is told nothing", loss_goes_untold, by=("watched",)
-    ),
-    Mutant("watch-batches-untold", "who watches is not told of repairs", batches_go_untold, by=("watched",)),
+    Mutant("watch-loss-untold", "watchers miss changes across a node restart", loss_goes_untold, by=("watched",)),
+    Mutant("watch-batches-untold", "watchers are not notified of repairs", batches_go_untold, by=("watched",)),
 ]

@@ -1,4 +1,4 @@
-"""What tests of whole nodes share."""
+"""Fixtures shared by the simulator tests."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 
 @pytest.fixture
 def no_anti_entropy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave copies different, for tests of what reads and repairs do about it."""
+    """Disable anti-entropy, so that tests can observe how reads and repairs handle diverged replicas."""
     monkeypatch.setattr(AntiEntropy, "exchange", lambda self, peer, out, urgent: None)

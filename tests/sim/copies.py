@@ -1,4 +1,4 @@
-"""Records in the nodes' own copies, as if earlier writes had left them there."""
+"""Helpers that store records directly in a node's replica, as if earlier writes had created them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.sim.world import World
 def version(
     value: bytes | None, *, server: int = 9, epoch: int = 5, expiry_ms: int | None = None, context: bytes = b""
 ) -> bytes:
-    """Return the record of one sibling; None is a tombstone."""
+    """Return a record with one version. A value of None creates a tombstone."""
     return encode_one(ENTRY.pack(server, epoch, 1), context, 5, expiry_ms, value)
 
 
 def store(world: World, node: int, records: Mapping[bytes, bytes]) -> None:
-    """Put records, by user key, into the copy of ``node``."""
+    """Store ``records``, which are indexed by user key, in the replica of ``node``."""
     keys: list[bytes] = []
     for key in records:
         partition = partition_of(key_hash(world.keyspace.name, key), world.topology.shift)

@@ -1,4 +1,4 @@
-"""What the disks of a world would give back if every node lost its power now."""
+"""Helpers that find out which data would survive if every node lost power now."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.workers import NO_WORKER
 
 
 def durable_copies(world: World, value: bytes) -> int:
-    """Count the nodes from whose disk ``value`` comes back, in a record or a log entry, after a power cut now."""
+    """Count the nodes that would recover ``value``, from a record or a Raft entry, after a power failure now."""
     copies = 0
     for disk in world.disks:
         for path, file in (image := disk.crash(Random(0))).files.items():
-            # The worst that a power cut may leave: nothing that was not synced.
+            # In the worst case, a power failure loses every byte that was not synced.
             file.data[:] = disk.files[path].data[: disk.files[path].synced]
         engine = engine_plugin("memory")(image, EngineSettings(), worker=NO_WORKER, clock=float)
         records = [record for _, record in engine.scan(b"", b"\xff" * 40)]
@@ -25,7 +25,7 @@ def durable_copies(world: World, value: bytes) -> int:
 
 
 def _entries(log: RaftLog) -> list[bytes]:
-    """Return the entries of all Raft groups, which a start applies where they are committed."""
+    """Return the entries of all Raft groups. A restarted node applies those that are committed."""
     return [
         entry for group in log.groups() for entry in log.entries(group, log.first_index(group), log.last_index(group))
     ]

@@ -1,4 +1,4 @@
-"""Worlds whose data lie in tables."""
+"""Simulated clusters whose data has been flushed to tables."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ KEYS = [b"key-%02d" % number for number in range(40)]
 
 
 def value_of(key: bytes, random_bytes: int = 0) -> bytes:
-    """Return what stands at ``key``."""
+    """Return the value that is stored under ``key``."""
     return b"value of " + key + Random(key).randbytes(random_bytes)
 
 
 def flushed(nodes: int, random_bytes: int = 0, mode: str = "ap") -> World:
-    """Return a world whose nodes have all data in tables, and nothing of it in memory."""
+    """Return a cluster whose nodes have all data in tables and none in memory."""
     copies, quorum = min(3, nodes), min(2, nodes)
     keyspace = Keyspace(name="default", mode=mode, n=copies, r=quorum, w=quorum)
     world = World(nodes, seed=1, partitions=4, keyspaces={"default": keyspace})
@@ -35,7 +35,7 @@ def flushed(nodes: int, random_bytes: int = 0, mode: str = "ap") -> World:
 
 
 def damage(world: World, name: str, share: float) -> None:
-    """Flip a byte of each table of a node, which is stopped for it, at ``share`` of its length."""
+    """Stop a node, flip the byte at the fraction ``share`` of each table's length, and restart the node."""
     world.stop(name)
     world.timeline.run(10.0)
     tables = [file for path, file in world.processes[name].disk.files.items() if path.startswith("table-")]

@@ -1,4 +1,4 @@
-"""The links between the nodes of a world: in order, at most once, and as bad as a test wants them."""
+"""Simulated links between nodes. Messages arrive in order and at most once, and tests can inject faults."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ Way = tuple[int, int]
 
 
 class Network:
-    """Carries peer messages with 0.2 to 3 ms of delay.
+    """A network that delivers peer messages with a delay of 0.2 to 3 ms.
 
-    ``loss`` is the chance that a message vanishes. On the ways (sender, receiver) in ``cut`` all of them vanish while
-    the link stays up, and ``slow`` adds seconds to a way. ``tap`` sees every message that leaves.
+    ``loss`` is the probability that a message is dropped. A way is a pair of sender and receiver. The ways in ``cut``
+    drop all messages while the link stays up, and ``slow`` adds seconds of delay to a way. ``tap`` is called for every
+    message that is sent.
     """
 
     def __init__(self, timeline: Timeline, rng: Random, deliver: Deliver) -> None:
@@ -33,9 +34,9 @@ class Network:
         self._latest: dict[Way, float] = {}
 
     def set_link(self, i: int, j: int, is_up: bool, *, back_after: float = 0.0) -> None:
-        """Establish or lose the link between two nodes; what was under way on it is gone.
+        """Bring the link between two nodes up or down, and drop the messages in flight on it.
 
-        ``back_after``: how many seconds later the way from ``j`` to ``i`` follows.
+        The direction from ``j`` to ``i`` changes ``back_after`` seconds later.
         """
         self._set_way(i, j, is_up)
         if back_after:
@@ -48,13 +49,13 @@ class Network:
         self._deliver(near, lambda tick: tick.links.append((NodeIndex(far), is_up)))
 
     def post(self, way: Way, frames: list[bytes]) -> None:
-        """Send one multipart message; nothing tells whether it arrives."""
+        """Send one multipart message. The sender does not learn whether it arrives."""
         self.tap(way, frames)
         arrived = [(NodeIndex(way[0]), frame) for frame in frames]
         self._carry(way, lambda tick: tick.frames.extend(arrived))
 
     def publish(self, way: Way, frame: bytes) -> None:
-        """Send one digest of gossip, under the same cuts and losses."""
+        """Send one gossip digest, which is subject to the same faults as other messages."""
         self._carry(way, lambda tick: tick.gossip.append(frame))
 
     def _carry(self, way: Way, fill: Callable[[Tick], object]) -> None:
@@ -67,6 +68,6 @@ class Network:
         self._timeline.at(self._latest[way], lambda: take() if self._links[way] is link else None)
 
     def silence(self, i: int, *others: int) -> None:
-        """Cut both ways between ``i`` and ``others``, links up."""
+        """Drop all messages between ``i`` and ``others`` in both directions, but leave the links up."""
         for j in others:
             self.cut |= {(i, j): None, (j, i): None}

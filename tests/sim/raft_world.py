@@ -1,4 +1,4 @@
-"""One Raft group on several nodes in virtual time, whose disks lose what was not synced; judged after every step."""
+"""A simulator for one Raft group. Disks can lose unsynced data, and invariants are checked after every step."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ TICK_SECONDS = 0.02
 
 
 class RaftWorld:
-    """Nodes 0, 1 …, each with a replica. ``applied[i]`` is what node ``i`` has applied, in order.
+    """Nodes 0, 1, …, each with one replica. ``applied[i]`` lists the entries that node ``i`` has applied, in order.
 
-    ``loss`` is the chance that a message vanishes, ``cut`` holds pairs that hear nothing of each other. ``doubled`` is
-    the chance that the answer to a heartbeat comes again, up to three seconds later, whatever is cut by then. Replicas
-    are voters from the start, unless they are ``new``.
+    ``loss`` is the probability that a message is dropped. ``cut`` holds the pairs of nodes that cannot communicate.
+    ``doubled`` is the probability that a heartbeat response is delivered again up to three seconds later, regardless of
+    ``cut``. Replicas start as voters unless ``new`` is true.
     """
 
     doubled = 0.0
@@ -74,17 +74,17 @@ class RaftWorld:
         self._tick(i, self.starts[i])
 
     def crash(self, i: int) -> None:
-        """Cut node ``i``'s power: of what was not synced anything may be left."""
+        """Simulate a power failure of node ``i``. Any part of its unsynced data may be lost."""
         self.down[i] = None
         self.disks[i] = self.disks[i].crash(self.rng)
 
     def leader(self) -> int | None:
-        """Return the node that leads in the highest term, if one does."""
+        """Return the leader with the highest term, or None if there is no leader."""
         leading = [(group.log.term, i) for i, group in self.groups.items() if i not in self.down and group.lead]
         return max(leading)[1] if leading else None
 
     def wait_for_leader(self, seconds: float = 10.0) -> int:
-        """Let time pass until a node leads whose first entry is committed."""
+        """Advance time until a leader has committed its first entry, and return that leader."""
 
         def has_one() -> bool:
             found = self.leader()
@@ -98,13 +98,13 @@ class RaftWorld:
         return found
 
     def propose(self, i: int, entry: bytes) -> int:
-        """Have node ``i``, which leads, append an entry; return its index."""
+        """Propose an entry on the leader ``i`` and return its index."""
         found: list[int] = []
         self._do(i, lambda group, out: found.append(group.propose([entry], out)))
         return found[0]
 
     def ask(self, i: int, token: object) -> None:
-        """Ask node ``i``, which leads, for a read; it comes in ``read`` with the index that had been applied then."""
+        """Request a read from the leader ``i``. A confirmed read is added to ``read`` with the applied index."""
         self._do(i, lambda group, out: group.read(token))
 
     def _timing(self) -> Any:
@@ -179,7 +179,7 @@ class RaftWorld:
             self._do(i, lambda group, out: group.step(NodeIndex(sender), message, self.time.now, out))
 
     def judge(self) -> None:
-        """One leader a term; what is applied is one history, in order, and every leader's log has it."""
+        """Check that each term has one leader, that all nodes apply one history in order, and that leaders have it."""
         for i, group in self.groups.items():
             if i in self.down:
                 continue

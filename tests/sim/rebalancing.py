@@ -12,7 +12,7 @@ VALUES = {b"key-%03d" % number: Random(number).randbytes(1000) for number in ran
 
 
 def cluster(mode, nodes=4, *, replicas=3, partitions=1, seed=1, **options):
-    """Return a cluster whose replicas all have ``VALUES``. Its nodes flush only when a test tells them to."""
+    """Return a cluster whose replicas all have ``VALUES``. Its nodes flush only when a test requests it."""
     quorum = replicas // 2 + 1
     keyspaces = {"default": Keyspace(name="default", mode=mode, n=replicas, r=quorum, w=quorum)}
     world = World(

@@ -1,4 +1,4 @@
-"""Copies that missed writes become equal by themselves, and what moves follows the difference."""
+"""Anti-entropy reconciles replicas that missed writes, with traffic proportional to their differences."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def cut_off(world: World, node: int, is_up: bool) -> None:
 
 
 def repair(world: World) -> None:
-    """Let the periodic comparison be due on all nodes."""
+    """Trigger the periodic anti-entropy job on all nodes."""
     for node in world.nodes:
         world.deliver(node, lambda tick: tick.jobs.append(REPAIR_JOB))
 
 
 @pytest.mark.parametrize("lone", range(3))
-def test_both_sides_of_a_partition_are_equal_soon_after_the_heal(lone: int) -> None:
+def test_replicas_converge_soon_after_a_network_partition_heals(lone: int) -> None:
     world = World(3)
     fill(world, 300)
     cut_off(world, lone, False)
@@ -63,7 +63,7 @@ def test_both_sides_of_a_partition_are_equal_soon_after_the_heal(lone: int) -> N
         assert world.ask(node, "get", key=b"k000000", r=1)["values"] == []
 
 
-def test_what_was_missed_without_a_lost_link_is_found_by_the_periodic_comparison() -> None:
+def test_periodic_anti_entropy_finds_writes_missed_while_links_stayed_up() -> None:
     world = World(3)
     world.time.run(1)
     world.network.silence(2, 0, 1)
@@ -76,7 +76,7 @@ def test_what_was_missed_without_a_lost_link_is_found_by_the_periodic_comparison
     assert are_equal(world)
 
 
-def test_one_changed_key_moves_little_and_equal_copies_are_not_read_again() -> None:
+def test_one_changed_key_causes_little_traffic_and_equal_replicas_are_not_rescanned() -> None:
     world = World(3, partitions=4)
     fill(world, 20_000)
     repair(world)
@@ -115,7 +115,7 @@ def watch_scans(node: Any, reads: list[bytes]) -> None:
     replica.scan = noted
 
 
-def test_a_node_that_was_down_gets_all_that_it_missed() -> None:
+def test_restarted_node_receives_all_missed_writes() -> None:
     world = World(3)
     world.crash(2)
     fill(world, 2000)
@@ -135,7 +135,7 @@ def test_records_longer_than_a_frame_arrive_in_parts() -> None:
     assert are_equal(world)
 
 
-def test_an_exchange_with_a_node_that_does_not_answer_begins_anew() -> None:
+def test_exchange_with_an_unresponsive_node_restarts() -> None:
     world = World(3)
     fill(world, 10)
     world.network.silence(0, 1)
@@ -149,7 +149,7 @@ def test_an_exchange_with_a_node_that_does_not_answer_begins_anew() -> None:
     assert are_equal(world)
 
 
-def test_a_comparison_that_was_broken_off_leaves_no_tree_of_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_exchange_leaves_no_stale_merkle_tree(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
     world = World(3, partitions=1)
     fill(world, 500)
@@ -166,7 +166,7 @@ def test_a_comparison_that_was_broken_off_leaves_no_tree_of_before(monkeypatch: 
 
 
 @pytest.mark.usefixtures("no_anti_entropy")
-def test_an_owner_gets_what_it_missed_as_soon_as_it_is_back() -> None:
+def test_hints_are_replayed_as_soon_as_the_owner_reconnects() -> None:
     world = World(3)
     cut_off(world, 2, False)
     fill(world, 500)
@@ -180,7 +180,7 @@ def test_an_owner_gets_what_it_missed_as_soon_as_it_is_back() -> None:
     assert (world.nodes[0].stats()["ap_pending_hints"], metrics.hint_replays_total) == (0, 500)
 
 
-def test_an_owner_that_took_no_more_bytes_gets_what_it_missed_though_its_link_stayed_up() -> None:
+def test_hints_are_replayed_when_a_congested_link_drains() -> None:
     world = World(3)
     links = world.nodes[0].links
     links.sent(NodeIndex(2), world.time.now, 65 << 20)
@@ -195,7 +195,7 @@ def test_an_owner_that_took_no_more_bytes_gets_what_it_missed_though_its_link_st
 
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("seed", range(4))
-def test_owners_whose_links_come_back_one_after_the_other_get_all_that_they_missed(seed: int) -> None:
+def test_owners_that_reconnect_one_by_one_receive_all_missed_writes(seed: int) -> None:
     world = Processes(3, seed=seed, partitions=4)
     world.settle()
     world.partition("n1 | n2,n3")
@@ -210,7 +210,7 @@ def test_owners_whose_links_come_back_one_after_the_other_get_all_that_they_miss
 
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("reader", range(3))
-def test_a_read_that_meets_an_older_copy_brings_it_up_to_date(reader: int) -> None:
+def test_read_repair_updates_a_stale_replica(reader: int) -> None:
     world = World(3)
     fill(world, 20)
     world.network.silence(2, 0, 1)
@@ -226,7 +226,7 @@ def test_a_read_that_meets_an_older_copy_brings_it_up_to_date(reader: int) -> No
     assert [node.metrics.read_repairs_total for node in world.nodes.values()] == repairs
 
 
-def test_an_order_for_one_partition_compares_that_one_alone() -> None:
+def test_repair_request_for_one_partition_repairs_only_that_partition() -> None:
     world = World(3, partitions=4)
     world.time.run(1)
     world.network.silence(2, 0, 1)
@@ -242,6 +242,6 @@ def test_an_order_for_one_partition_compares_that_one_alone() -> None:
 
 
 @pytest.mark.parametrize("partition", [-1, 4, "2", 1.5, True])
-def test_an_order_for_a_partition_that_is_not_there_is_refused(partition: object) -> None:
+def test_repair_request_for_an_invalid_partition_is_rejected(partition: object) -> None:
     error = World(3, partitions=4).ask(0, "admin.repair", partition=partition)["error"]
     assert error["message"] == "partition must be an integer from 0 to 3"

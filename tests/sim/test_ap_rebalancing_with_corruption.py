@@ -22,7 +22,7 @@ ONLY_COPIES = {b"only-" + key: value[::-1] for key, value in VALUES.items()}
 
 
 def unreadable(world, name, keys):
-    """Return those of ``keys`` that lie in a node's corrupt blocks."""
+    """Return the subset of ``keys`` that is stored in a node's corrupt blocks."""
     head = world.processes[name].config.keyspaces["default"].engine_head(0)
     replica = world.processes[name].node.modes["ap"]._replica
     return {keys[index] for index in replica.read_each([head + key for key in keys])[1]}
@@ -41,7 +41,7 @@ def test_a_corrupt_source_is_decommissioned(partitions, share):
 
 
 @pytest.mark.parametrize("role", ["source", "holder of hints"])
-def test_a_corrupt_node_that_leaves_hands_over_the_readable_records_that_only_it_has(role):
+def test_leaving_corrupt_node_hands_off_readable_records_that_only_it_has(role):
     world = cluster("ap")
     owners, spare = roles(world)
     name = owners[2] if role == "source" else spare
@@ -86,7 +86,7 @@ def test_a_lost_replica_is_rebuilt_although_another_owner_is_corrupt(corrupt_ran
     assert_readable(world, VALUES)
 
 
-def test_a_corrupt_only_replica_stays_where_it_is():
+def test_corrupt_sole_replica_is_not_moved():
     world = cluster("ap", 2, replicas=1)
     (source,), _ = roles(world)
     corrupt(world, source)

@@ -1,4 +1,7 @@
-"""A node with an emptied data directory is accepted under its name, fills itself, and says nothing before it knows."""
+"""Rebuilding of AP replicas after a data directory was emptied or restored.
+
+The node is accepted under its old name, and it reports no key as absent until its rebuild has finished.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tests.sim.flushed import KEYS, flushed, value_of
 
 
 def emptied(world: World, name: str) -> MemoryDisk:
-    """Start a node that runs anew with an empty disk; return the one that it had."""
+    """Restart a running node with an empty disk, and return its previous disk."""
     world.stop(name)
     world.timeline.run(20.0)
     process = world.processes[name]
@@ -23,7 +26,7 @@ def emptied(world: World, name: str) -> MemoryDisk:
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])
-def test_an_emptied_node_never_says_absent_and_is_whole_again_soon(name: str) -> None:
+def test_emptied_node_never_reports_keys_as_absent_and_is_rebuilt_soon(name: str) -> None:
     world = flushed(3)
     emptied(world, name)
     other = next(other for other in world.names if other != name)
@@ -47,7 +50,7 @@ def test_an_emptied_node_never_says_absent_and_is_whole_again_soon(name: str) ->
         assert all(client.get(key).values == [value_of(key)] for key in KEYS)
 
 
-def test_a_node_that_cannot_be_filled_yet_stays_so_over_restarts() -> None:
+def test_unfinished_rebuild_persists_across_restarts() -> None:
     world = flushed(3)
     world.kill("n2")
     emptied(world, "n1")
@@ -71,7 +74,7 @@ def test_a_node_that_cannot_be_filled_yet_stays_so_over_restarts() -> None:
     assert not world.processes["n1"].node.stats()["ap_filling"]
 
 
-def test_the_directory_that_an_emptied_one_has_replaced_is_refused_with_the_ways_out() -> None:
+def test_superseded_data_directory_is_rejected_and_the_error_names_the_fix() -> None:
     world = flushed(3)
     own = emptied(world, "n1")
     world.timeline.run(5)
@@ -83,7 +86,7 @@ def test_the_directory_that_an_emptied_one_has_replaced_is_refused_with_the_ways
         client.get(KEYS[0])
 
 
-def test_a_node_that_was_filled_stays_so_when_its_links_come_back() -> None:
+def test_rebuilt_node_does_not_rebuild_again_after_reconnecting() -> None:
     world = flushed(3)
     emptied(world, "n1")
     world.timeline.run(10)
@@ -96,7 +99,7 @@ def test_a_node_that_was_filled_stays_so_when_its_links_come_back() -> None:
     assert not world.processes["n1"].node.stats()["ap_filling"]
 
 
-def test_a_full_disk_does_not_end_the_filling() -> None:
+def test_full_disk_does_not_end_the_rebuild() -> None:
     world = flushed(3)
     emptied(world, "n1")
     disk = world.processes["n1"].disk
@@ -111,7 +114,7 @@ def test_a_full_disk_does_not_end_the_filling() -> None:
 
 
 @pytest.mark.parametrize("starts_alone", [0, 1])
-def test_a_restored_older_copy_never_says_absent_and_catches_up(starts_alone: int) -> None:
+def test_restored_backup_never_reports_keys_as_absent_and_catches_up(starts_alone: int) -> None:
     world = flushed(3)
     process = world.processes["n1"]
     world.stop("n1")
@@ -145,7 +148,7 @@ def test_a_restored_older_copy_never_says_absent_and_catches_up(starts_alone: in
         assert client.get(b"later", r=1).values == [b"1"]
 
 
-def test_copies_that_replace_all_directories_and_lack_nothing_answer_at_once() -> None:
+def test_up_to_date_copies_of_all_data_directories_need_no_rebuild() -> None:
     world = flushed(3)
     for name in world.names:
         world.stop(name)
@@ -157,7 +160,7 @@ def test_copies_that_replace_all_directories_and_lack_nothing_answer_at_once() -
     assert not any(process.assembly.handshake.filling for process in world.processes.values())
 
 
-def test_an_emptied_node_is_sent_each_key_by_one_of_the_others_and_both_send() -> None:
+def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
     world = World(3, seed=1, partitions=8)
     world.settle()
     with world.client("n1") as client:

@@ -1,4 +1,4 @@
-"""One node's tables rot again and again: whatever two nodes acknowledged is in each later read of two nodes."""
+"""Repeated corruption of one node's tables. Every read with R = 2 must return all earlier writes with W = 2."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ _KEYS = [b"a", b"b"]
 
 
 class Sets:
-    """Shared sets, kept by read-modify-write with ``r`` = ``w`` = 2 of 3 as demands, and what must be in them."""
+    """Shared sets that are updated by read-modify-write with strict quorums of 2 out of 3, and their expected
+    elements.
+    """
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -23,7 +25,7 @@ class Sets:
         self.answered = 0
 
     def errand(self) -> None:
-        """Add an element to a key through some node: to what a read shows, or without a look."""
+        """Add an element to a set through a random node, by read-modify-write or by a blind write."""
         key, element = self.rng.choice(_KEYS), b"%d" % self.answered
         with self.world.client(self.rng.choice(self.world.names), deadline_ms=1500) as client:
             try:
@@ -47,7 +49,7 @@ def elements(values: list[bytes]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_what_two_nodes_acknowledged_stays_although_one_of_them_rots(seed: int) -> None:
+def test_writes_acknowledged_by_two_nodes_survive_corruption_of_one(seed: int) -> None:
     rng = Random(seed)
     world = World(3, seed=seed, partitions=4)
     world.settle()

@@ -1,4 +1,4 @@
-"""Whole runs: the same seed gives the same run, and the mode's promises hold."""
+"""Complete AP torture runs. Each seed reproduces its run, and the guarantees of the mode hold."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def run(seed: int, seconds: float = 5.0) -> Result:
 
 
 @pytest.mark.parametrize("seed", range(len(THEMES)))
-def test_every_theme_keeps_what_the_mode_promises(seed: int) -> None:
+def test_ap_guarantees_hold_in_every_theme(seed: int) -> None:
     result = run(seed, seconds=2.0)
     assert [f"{verdict.checker}: {verdict.reason} {verdict.details}" for verdict in result.failed()] == []
     assert result.operations > 50
@@ -36,7 +36,7 @@ def hashes() -> list[str]:
     return [run(seed, seconds=1.0).trace_hash for seed in range(0, len(THEMES), 3)]
 
 
-def test_a_trace_hash_depends_on_the_seed_alone_and_not_on_the_hash_seed() -> None:
+def test_trace_hash_does_not_depend_on_the_python_hash_seed() -> None:
     code = "import json; from tests.sim.test_campaign import hashes; print(json.dumps(hashes()))"
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     found: list[list[str]] = []
@@ -50,7 +50,7 @@ def test_a_trace_hash_depends_on_the_seed_alone_and_not_on_the_hash_seed() -> No
 
 @pytest.fixture(scope="module")
 def lone_write() -> Result:
-    """One node is cut off long enough that links are lost, and goes on writing."""
+    """Run a plan in which one node is isolated for long enough to lose its links, and continues to accept writes."""
     cut = (Fault(1.0, "partition", {"sides": "n1 | n2,n3,n4,n5"}), Fault(8.0, "heal"))
     return run_plan(Plan(seed=3, seconds=9.0, theme="partitions", faults=cut))
 
@@ -59,24 +59,24 @@ def verdict_of(result: Result, checker: str) -> Verdict:
     return next(verdict for verdict in result.verdicts if verdict.checker == checker)
 
 
-def test_after_a_partition_reads_of_r_replicas_miss_no_acknowledged_write(lone_write: Result) -> None:
+def test_quorum_reads_miss_no_acknowledged_write_after_a_network_partition(lone_write: Result) -> None:
     verdict = verdict_of(lone_write, "lost_writes")
     assert verdict.passed, verdict.reason
 
 
-def test_after_a_partition_all_replicas_become_equal(lone_write: Result) -> None:
+def test_replicas_converge_after_a_network_partition(lone_write: Result) -> None:
     verdict = verdict_of(lone_write, "convergence")
     assert verdict.passed, verdict.reason
 
 
 @pytest.mark.usefixtures("no_anti_entropy")
-def test_without_anti_entropy_the_checkers_see_that_copies_stay_different() -> None:
+def test_convergence_checker_fails_without_anti_entropy() -> None:
     cut = (Fault(1.0, "partition", {"sides": "n1 | n2,n3,n4,n5"}), Fault(8.0, "heal"))
     result = run_plan(Plan(seed=3, seconds=9.0, theme="partitions", faults=cut))
     assert [verdict.checker for verdict in result.failed()] == ["convergence"]
 
 
-def test_a_bug_of_a_machine_is_a_verdict_and_not_the_end_of_the_campaign() -> None:
+def test_state_machine_exception_is_a_failed_verdict_and_does_not_abort_the_run() -> None:
     def sabotage(world: World) -> None:
         process = world.processes["n1"]
         world.timeline.at(1.0, lambda: process.take_frames(process.index, cast("list[bytes]", [None])))

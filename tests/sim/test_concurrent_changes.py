@@ -1,4 +1,4 @@
-"""A topology change is validated against the document that it changes, also when the asked node is out of date."""
+"""A topology change is validated against the document that it changes, even if the receiving node is out of date."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -54,7 +54,7 @@ def names_with_one_hash() -> tuple[str, str]:
         ("cp", {"w": 3}, "leave out w"),
     ],
 )
-def test_a_request_that_conflicts_with_a_concurrently_added_keyspace_is_refused(mode, late, message):
+def test_request_that_conflicts_with_a_concurrently_added_keyspace_is_rejected(mode, late, message):
     world = isolated_n3()
     order(world, "n1", "keyspace", name="ledger", mode=mode)
     assert message in refusal(ask_n3_and_heal(world, "keyspace", name="ledger", **late))[1]

@@ -1,4 +1,4 @@
-"""A table with a damaged block: what stood there is asked of others, never served wrong, and repaired from them."""
+"""Keys in a corrupt table block are read from other replicas and repaired from them. No read returns wrong data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.sim.flushed import KEYS, damage, flushed
 
 
 @pytest.mark.parametrize("share", [0.2, 0.9, 0.999])
-def test_a_damaged_copy_is_not_served_and_the_others_answer(share: float) -> None:
+def test_corrupt_replica_is_not_served_and_other_replicas_respond(share: float) -> None:
     world = flushed(3)
     damage(world, "n1", share)
     with world.client("n1") as client:
@@ -29,7 +29,7 @@ def test_a_damaged_copy_is_not_served_and_the_others_answer(share: float) -> Non
 
 
 @pytest.mark.parametrize("share", [0.2, 0.9])
-def test_a_node_of_a_cp_keyspace_lives_on_with_damaged_tables_and_the_others_answer(share: float) -> None:
+def test_cp_node_with_corrupt_tables_stays_up_and_reads_succeed(share: float) -> None:
     world = flushed(3, mode="cp")
     damage(world, "n1", share)
     world.timeline.run(70.0)
@@ -41,7 +41,7 @@ def test_a_node_of_a_cp_keyspace_lives_on_with_damaged_tables_and_the_others_ans
             assert sorted(key for key, _, _ in client.scan()) == KEYS
 
 
-def test_where_no_intact_copy_is_left_the_client_hears_of_the_damage_and_a_write_mends_it() -> None:
+def test_corruption_of_the_last_replica_is_reported_and_a_write_repairs_the_key() -> None:
     world = flushed(1)
     damage(world, "n1", 0.2)
     with world.client("n1") as client:
@@ -63,7 +63,7 @@ def test_where_no_intact_copy_is_left_the_client_hears_of_the_damage_and_a_write
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_delete_that_saw_nothing_does_not_make_damaged_keys_absent(nodes: int) -> None:
+def test_blind_delete_does_not_make_corrupt_keys_absent(nodes: int) -> None:
     world = flushed(nodes)
     for number in range(1, nodes + 1):
         damage(world, f"n{number}", 0.2)
@@ -78,7 +78,7 @@ def test_a_delete_that_saw_nothing_does_not_make_damaged_keys_absent(nodes: int)
 
 
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
-def test_a_delete_that_saw_nothing_does_not_make_a_key_absent_that_an_intact_node_missed(coordinator: str) -> None:
+def test_blind_delete_does_not_make_a_key_absent_that_the_intact_node_missed(coordinator: str) -> None:
     world = missed_by_n3_alone(b"late", b"v")
     with world.client(coordinator) as client:
         if coordinator == "n1":
@@ -90,7 +90,7 @@ def test_a_delete_that_saw_nothing_does_not_make_a_key_absent_that_an_intact_nod
         with pytest.raises(Corrupt):
             client.get(b"late", r=3)
     if coordinator == "n3":
-        # What the delete left there does not say that the key was absent.
+        # The tombstone on n3 does not prove that the key was absent.
         with world.client("n1") as client, pytest.raises(Corrupt, match="too few intact copies"):
             client.delete(b"late", ctx=b"")
         world.timeline.run(5.0)
@@ -105,7 +105,7 @@ def test_a_delete_that_saw_nothing_does_not_make_a_key_absent_that_an_intact_nod
 
 @pytest.mark.parametrize("last", [b"new", None])
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
-def test_a_delete_that_saw_nothing_does_not_bring_back_what_was_replaced(coordinator: str, last: bytes | None) -> None:
+def test_blind_delete_does_not_resurrect_a_replaced_value(coordinator: str, last: bytes | None) -> None:
     world = missed_by_n3_alone(KEYS[0], last)
     with world.client(coordinator) as client:
         if coordinator == "n1":
@@ -122,7 +122,7 @@ def test_a_delete_that_saw_nothing_does_not_bring_back_what_was_replaced(coordin
         assert b"newer" in client.get(KEYS[0], r=3).values
 
 
-def test_deletes_that_saw_something_do_not_speak_for_one_beside_them_that_did_not() -> None:
+def test_blind_delete_batched_with_other_deletes_does_not_hide_corruption() -> None:
     world = missed_by_n3_alone(KEYS[0], b"new")
     with world.client("n3") as client:
         others = {key: client.put(key, b"x").ctx for key in (b"o1", b"o2", b"o3", b"o4")}
@@ -139,7 +139,7 @@ def test_deletes_that_saw_something_do_not_speak_for_one_beside_them_that_did_no
 
 
 def missed_by_n3_alone(key: bytes, last: bytes | None) -> World:
-    """Return a world where n1 and n2 acknowledged the last change of ``key`` to ``last``, and lost it."""
+    """Return a cluster in which only n1 and n2 acknowledged the change of ``key`` to ``last`` and are now corrupt."""
     world = flushed(3)
     with world.client("n1") as client:
         seen = client.get(key).ctx
@@ -160,13 +160,13 @@ def missed_by_n3_alone(key: bytes, last: bytes | None) -> World:
     return world
 
 
-def test_a_delete_that_saw_nothing_makes_a_key_absent_that_the_others_never_had() -> None:
+def test_blind_delete_succeeds_for_a_key_that_the_intact_replicas_never_had() -> None:
     world = flushed(3)
     damage(world, "n1", 0.2)
     with world.client("n1") as client:
         client.delete(b"key-02x42", ctx=b"")
         assert client.get(b"key-02x42", r=3).values == []
-    # No filter rules the key out: the copy was asked for, and its block is damaged.
+    # No Bloom filter excludes the key, so n1 has read its corrupt block.
     assert world.processes["n1"].metrics.damaged_reads_total > 0
 
 
@@ -179,7 +179,7 @@ def _is_corrupt(client: SimClient, key: bytes) -> bool:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_only_the_damaged_keys_of_a_batch_fail(nodes: int) -> None:
+def test_only_the_corrupt_keys_of_a_batch_fail(nodes: int) -> None:
     world = flushed(nodes, random_bytes=1000)
     for name in world.names:
         damage(world, name, 0.2)
@@ -204,7 +204,7 @@ def outcome(client: SimClient, key: bytes) -> bytes | str:
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
-def test_one_damaged_key_of_a_batch_does_not_hide_intact_copies_of_others(coordinator: str, is_silent: bool) -> None:
+def test_corrupt_key_in_a_batch_does_not_hide_intact_replicas_of_other_keys(coordinator: str, is_silent: bool) -> None:
     world = flushed(3, random_bytes=1000)
     keys = [b"late-%02d" % number for number in range(40)]
     world.stop("n3")
@@ -228,7 +228,7 @@ def test_one_damaged_key_of_a_batch_does_not_hide_intact_copies_of_others(coordi
         assert together == alone
 
 
-def test_a_write_that_a_damaged_copy_held_up_says_so_and_goes_through_once_it_is_repaired() -> None:
+def test_write_blocked_by_a_corrupt_replica_reports_the_cause_and_succeeds_after_repair() -> None:
     world = flushed(3)
     damage(world, "n2", 0.2)
     refused: list[str] = []
@@ -245,7 +245,7 @@ def test_a_write_that_a_damaged_copy_held_up_says_so_and_goes_through_once_it_is
 
 
 @pytest.mark.parametrize(("nodes", "seconds"), [(1, 0.02), (3, 0.06)])
-def test_damaged_keys_of_a_batch_are_told_apart_in_few_turns(nodes: int, seconds: float) -> None:
+def test_corrupt_keys_of_a_batch_are_identified_in_few_round_trips(nodes: int, seconds: float) -> None:
     world = flushed(nodes)
     for name in world.names:
         damage(world, name, 0.2)

@@ -1,4 +1,4 @@
-"""Increments in CP keyspaces: each counts once, whatever happens to leaders meanwhile."""
+"""Increments in CP keyspaces. Each increment is applied exactly once, even if leaders fail."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEYSPACES = {"default": Keyspace(name="default", mode="cp"), "cart": Keyspace(na
 
 
 def counted(cluster: SimulatedCluster, key: bytes, ids: list[bytes]) -> list[int]:
-    """Count up once for each of ``ids``, and again as long as it is not sure that this was done."""
+    """Increment ``key`` once for each of ``ids``, and retry each increment until it is acknowledged."""
     numbers: dict[bytes, int] = {}
     while missing := [each for each in ids if each not in numbers]:
         with cluster.client(deadline_ms=1000).pipeline(raise_on_error=False) as batch:
@@ -28,12 +28,12 @@ def counted(cluster: SimulatedCluster, key: bytes, ids: list[bytes]) -> list[int
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_each_id_counts_once_through_kills_cuts_and_pauses_of_leaders(seed: int) -> None:
+def test_each_id_counts_once_despite_kills_network_partitions_and_pauses(seed: int) -> None:
     cluster, random = SimulatedCluster(3, KEYSPACES, seed=seed), Random(seed)
     ids = [b"%d" % number for number in range(120)]
     found: list[int] = []
     for start in range(0, len(ids), 8):
-        # Two troubles at once could leave no majority.
+        # Two simultaneous faults could leave the cluster without a majority.
         cluster.wait_converged()
         name = random.choice(cluster.names)
         trouble = random.choice(("kill", "cut", "pause", "none"))
@@ -54,7 +54,7 @@ def test_each_id_counts_once_through_kills_cuts_and_pauses_of_leaders(seed: int)
     assert [entry.key for entry in client.scan()] == [b"hot"]
 
 
-def test_increments_beside_other_writes_take_effect_in_their_order() -> None:
+def test_increments_pipelined_with_other_writes_take_effect_in_order() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     with cluster.client().pipeline() as batch:
         batch.put(b"k", b"10")
@@ -67,7 +67,7 @@ def test_increments_beside_other_writes_take_effect_in_their_order() -> None:
     assert [each.result() for each in (first, second, third, fourth)] == [11, 6, 107, 1]
 
 
-def test_a_counter_keeps_its_time_to_live() -> None:
+def test_counter_keeps_its_ttl() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     client = cluster.client()
     assert client.incr(b"k", ttl_ms=5000) == 1
@@ -77,7 +77,7 @@ def test_a_counter_keeps_its_time_to_live() -> None:
     assert client.incr(b"k") == 1
 
 
-def test_what_cannot_be_counted_is_refused_and_stays() -> None:
+def test_invalid_increment_is_rejected_and_leaves_the_value_unchanged() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     client = cluster.client()
     for value in (b"ten", b"", b" 1", b"1_0", b"1" * 20):
@@ -92,7 +92,7 @@ def test_what_cannot_be_counted_is_refused_and_stays() -> None:
         client.incr(b"k", keyspace="cart")
 
 
-def test_a_minority_does_not_count() -> None:
+def test_minority_rejects_increments() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     lone = cluster.client("n1", deadline_ms=1000)
     assert lone.incr(b"k") == 1
@@ -105,7 +105,7 @@ def test_a_minority_does_not_count() -> None:
     assert lone.incr(b"k") == 2
 
 
-def test_what_is_remembered_of_increments_goes_after_some_hours() -> None:
+def test_increment_ids_are_removed_within_three_hours() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     counted(cluster, b"hot", [b"%d" % number for number in range(20)])
     cluster.wait_converged()

@@ -1,4 +1,4 @@
-"""CP keyspaces: a majority answers, the minority refuses, and there is one history."""
+"""CP keyspaces. A majority serves requests, a minority rejects them, and all nodes share one history."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def cut_off(world: World, node: int, is_up: bool) -> None:
             world.network.set_link(node, other, is_up)
 
 
-def test_what_is_written_through_one_node_is_read_through_all() -> None:
+def test_write_through_one_node_is_readable_through_every_node() -> None:
     world = cluster()
     put = world.ask(0, "put", key=b"k", value=b"1")
     assert put["ok"], put
@@ -43,7 +43,7 @@ def test_what_is_written_through_one_node_is_read_through_all() -> None:
     assert (world.ask(2, "get", key=b"k")["values"], world.ask(2, "get", key=b"k")["rev"]) == ([], 0)
 
 
-def test_a_receipt_says_whether_a_majority_agreed() -> None:
+def test_receipt_reports_whether_a_read_is_linearizable() -> None:
     world = cluster(5)
     assert world.ask(0, "put", key=b"k", value=b"1")["ok"]
     world.time.run(1)
@@ -72,7 +72,7 @@ def test_cas_writes_only_over_the_expected_revision() -> None:
     assert world.ask(2, "get", key=b"k")["values"] == [b"2"]
 
 
-def test_the_minority_refuses_and_has_the_history_after_the_heal() -> None:
+def test_minority_rejects_requests_and_catches_up_after_the_heal() -> None:
     world = cluster()
     assert world.ask(0, "put", key=b"k", value=b"old")["ok"]
     cut_off(world, 0, False)
@@ -91,7 +91,7 @@ def test_the_minority_refuses_and_has_the_history_after_the_heal() -> None:
     assert world.ask(0, "get", key=b"k", stale=True)["values"] == [b"new"]
 
 
-def test_the_majority_chooses_all_its_leaders_at_the_first_attempt() -> None:
+def test_majority_elects_all_leaders_at_the_first_attempt() -> None:
     world = cluster(partitions=256)
     cut_off(world, 1, False)
     world.time.run(2.2)
@@ -99,7 +99,7 @@ def test_the_majority_chooses_all_its_leaders_at_the_first_attempt() -> None:
     assert [number for number in one if not (one[number].lead or other[number].lead)] == []
 
 
-def test_a_batch_and_a_scan_go_over_all_partitions() -> None:
+def test_batches_and_scans_span_all_partitions() -> None:
     world = cluster(5)
     keys = [b"%03d" % number for number in range(300)]
     put = world.ask(0, "mput", keys=keys, values=keys)
@@ -117,7 +117,7 @@ def test_a_batch_and_a_scan_go_over_all_partitions() -> None:
     assert sorted(world.ask(2, "scan", prefix=b"01")["keys"]) == [b"%03d" % number for number in range(10, 20)]
 
 
-def test_a_stale_scan_needs_a_leader_only_for_partitions_of_others() -> None:
+def test_stale_scan_needs_a_leader_only_for_partitions_without_a_local_replica() -> None:
     world = cluster(partitions=256)
     keys = [b"%03d" % number for number in range(300)]
     assert world.ask(0, "mput", keys=keys, values=keys)["errors"] == []
@@ -133,7 +133,7 @@ def test_a_stale_scan_needs_a_leader_only_for_partitions_of_others() -> None:
 
 
 def scanned(world: World, node: int, **fields: Any) -> list[bytes]:
-    """Return all keys, in order, page after page."""
+    """Scan all pages and return the sorted keys."""
     found: list[bytes] = []
     page: dict[str, Any] = {"cursor": None}
     while not found or page["cursor"] is not None:
@@ -142,7 +142,7 @@ def scanned(world: World, node: int, **fields: Any) -> list[bytes]:
     return sorted(found)
 
 
-def test_all_killed_at_once_come_back_with_every_acknowledged_write() -> None:
+def test_acknowledged_writes_survive_a_crash_of_all_nodes() -> None:
     world = cluster()
     for number in range(100):
         assert world.ask(number % 3, "put", key=b"%d" % number, value=b"v")["ok"]
@@ -155,7 +155,7 @@ def test_all_killed_at_once_come_back_with_every_acknowledged_write() -> None:
 
 
 class Damaged:
-    """An engine whose records cannot be read by their keys."""
+    """An engine wrapper whose ``multi_get`` always reports corruption."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
@@ -167,21 +167,21 @@ class Damaged:
         raise CorruptionError("the block fails its check", "000007.table", 4096)
 
 
-def test_a_leader_that_cannot_read_its_data_gives_way_and_lives_on() -> None:
+def test_leader_with_corrupt_data_steps_down_and_stays_up() -> None:
     world = cluster()
     first = world.ask(0, "put", key=b"k", value=b"0")
     replicas: Any = [node.modes["cp"] for node in world.nodes.values()]
     group = world.topology.raft_group_of[partition_of(key_hash("default", b"k"), world.topology.shift)]
     led = next(i for i, mode in enumerate(replicas) if mode.groups[group].lead)
     replicas[led]._replicas.engine = Damaged(world.engines[led])
-    # Whether this one is done the old leader cannot tell.
+    # The old leader cannot know whether this cas was applied.
     assert world.ask(led, "cas", key=b"k", value=b"1", rev=first["rev"], deadline_ms=1000)["error"]["code"] == "timeout"
     found = world.ask((led + 1) % 3, "get", key=b"k")
     assert found["values"] == [b"1"]
     assert world.ask(led, "cas", key=b"k", value=b"2", rev=found["rev"])["ok"]
 
 
-def test_a_follower_that_cannot_read_its_data_takes_no_more_entries_than_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_with_corrupt_data_stays_within_the_log_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 200_000)
     world = cluster()
     modes: Any = [node.modes["cp"] for node in world.nodes.values()]
@@ -196,7 +196,7 @@ def test_a_follower_that_cannot_read_its_data_takes_no_more_entries_than_fit(mon
     assert max(kept) < 300_000, kept
 
 
-def test_a_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_room_and_the_others_admit_it() -> None:
+def test_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_space() -> None:
     world = WholeWorld(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
     world.settle()
     process = world.processes["n1"]
@@ -209,7 +209,7 @@ def test_a_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_room_an
     assert process.node.modes["cp"].status()["learners"] == 0
 
 
-def test_modify_counts_on_after_a_pause_when_somebody_else_was_faster() -> None:
+def test_modify_retries_after_a_concurrent_write() -> None:
     world = WholeWorld(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
     world.settle()
     mine, other = world.client("n1"), world.client("n2")
@@ -226,7 +226,7 @@ def test_modify_counts_on_after_a_pause_when_somebody_else_was_faster() -> None:
     assert other.get("k").value == b"21"
 
 
-def test_a_node_that_takes_no_part_answers_no_stale_read_from_its_own_data() -> None:
+def test_rebuilding_node_serves_no_stale_read_from_its_own_data() -> None:
     world = cluster()
     assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
     world.time.run(1)
@@ -238,7 +238,7 @@ def test_a_node_that_takes_no_part_answers_no_stale_read_from_its_own_data() -> 
     assert world.ask(2, "get", key=b"k", stale=True)["values"] == [b"v"]
 
 
-def test_an_answer_waits_for_a_link_that_is_back_later_than_the_others_own() -> None:
+def test_response_waits_for_the_reverse_direction_of_a_recovering_link() -> None:
     world = cluster()
     keys = [b"%d" % number for number in range(40)]
     assert world.ask(0, "mput", keys=keys, values=keys)["errors"] == []
@@ -254,7 +254,7 @@ def test_an_answer_waits_for_a_link_that_is_back_later_than_the_others_own() -> 
     assert world.time.now < healed_at + 2
 
 
-def test_one_cut_link_keeps_no_key_from_anybody_who_reaches_a_majority() -> None:
+def test_one_failed_link_leaves_all_keys_available_on_all_nodes() -> None:
     world = cluster()
     keys = [b"%d" % number for number in range(40)]
     assert world.ask(0, "mput", keys=keys, values=keys)["errors"] == []
@@ -276,7 +276,7 @@ def test_writes_of_one_tick_reach_each_follower_in_one_message() -> None:
         appended.extend(len(each.entries) for each in found if isinstance(each, Append) and each.entries)
 
     world.network.tap = tap
-    # Different times to live: each write is a request of its own.
+    # The TTLs differ, so each write is a separate request.
     writes = [{"op": "put", "key": b"%d" % n, "value": b"v", "ttl_ms": 60_000 + n} for n in range(10)]
     numbers = world.send_together(leader, writes)
     world.time.run(0.05)

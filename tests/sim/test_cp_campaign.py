@@ -1,4 +1,4 @@
-"""Whole runs of CP keyspaces under every kind of trouble."""
+"""Complete torture runs of CP keyspaces under every kind of fault."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from kvbus.torture.run import run_plan
 
 
 @pytest.mark.parametrize("seed", range(len(THEMES)))
-def test_every_theme_keeps_what_the_mode_promises(seed: int) -> None:
+def test_cp_guarantees_hold_in_every_theme(seed: int) -> None:
     result = run_plan(draw_plan(seed, mode="cp", seconds=2.0))
     assert [f"{verdict.checker}: {verdict.reason} {verdict.details}" for verdict in result.failed()] == []
     assert result.operations > 100
 
 
-def test_a_majority_goes_on_for_those_beside_it_and_the_minority_refuses() -> None:
+def test_majority_serves_its_clients_and_the_minority_rejects_requests() -> None:
     cut = (Fault(0.1, "partition", {"sides": "n1 | n2,n3"}), Fault(12.0, "heal"))
     result = run_plan(Plan(seed=1, mode="cp", nodes=3, seconds=12.0, rate=5.0, faults=cut))
     assert result.failed() == []
@@ -28,8 +28,8 @@ def test_a_majority_goes_on_for_those_beside_it_and_the_minority_refuses() -> No
     assert {each.error for each in late if each.node == "n1"} == {"no_quorum"}
 
 
-def test_a_full_disk_costs_its_partitions_no_leader() -> None:
-    """Each node's disk is full for a while; what the others can do is done, also for clients beside that node."""
+def test_full_disk_leaves_no_partition_without_a_leader() -> None:
+    """Each node's disk is full in turn. The other nodes serve all requests, including those sent to the full node."""
     faults = tuple(
         fault
         for number in range(3)
@@ -51,8 +51,8 @@ def test_a_full_disk_costs_its_partitions_no_leader() -> None:
     assert refused == []
 
 
-def test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value() -> None:
-    """It goes on believing that it leads, long after the others have elected another one."""
+def test_deposed_leader_with_a_slow_clock_serves_no_stale_read() -> None:
+    """The old leader still considers itself the leader long after the other nodes have elected a new one."""
     faults: list[Fault] = []
     for number, name in enumerate(("n1", "n2", "n3")):
         begin = 0.5 + 8 * number
@@ -66,7 +66,7 @@ def test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value() -> None:
     assert result.failed() == []
 
 
-def test_a_taker_that_is_restored_after_it_took_part_is_no_voter_by_what_the_giver_had() -> None:
+def test_restored_target_does_not_regain_its_vote_from_the_source() -> None:
     faults = (
         Fault(1.473, "copy_disk", {"node": "n2"}),
         Fault(1.905, "leave", {"node": "n5"}),
@@ -81,9 +81,9 @@ def test_a_taker_that_is_restored_after_it_took_part_is_no_voter_by_what_the_giv
     assert run_plan(plan).failed() == []
 
 
-def test_nor_is_one_that_is_emptied() -> None:
+def test_emptied_target_does_not_regain_its_vote_from_the_source() -> None:
     assert run_plan(draw_plan(62, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []
 
 
-def test_a_forwarded_write_that_was_sent_back_is_not_done_when_its_frame_comes_again() -> None:
+def test_rejected_forwarded_write_is_not_applied_when_its_frame_is_duplicated() -> None:
     assert run_plan(draw_plan(341, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []

@@ -1,4 +1,4 @@
-"""Values with a time to live in CP keyspaces: nobody sees one again after somebody was told that it is gone."""
+"""TTLs in CP keyspaces. Once a value has been reported as expired, no client sees it again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def cluster() -> World:
     return world
 
 
-def test_a_value_lives_as_long_as_it_was_told_to() -> None:
+def test_value_expires_after_its_ttl() -> None:
     world = cluster()
     with world.client("n1") as client:
         client.put(b"k", b"v", ttl_ms=3000)
@@ -33,7 +33,7 @@ def test_a_value_lives_as_long_as_it_was_told_to() -> None:
         assert client.cas(b"k", b"new", rev=0).rev
 
 
-def test_a_lock_that_was_not_given_back_can_be_taken_when_its_time_is_up() -> None:
+def test_unreleased_lock_can_be_acquired_after_its_ttl() -> None:
     world = cluster()
     with world.client("n1") as one, world.client("n2") as other:
         one.cas(b"lock", b"one", rev=0, ttl_ms=2000)
@@ -47,10 +47,10 @@ def test_a_lock_that_was_not_given_back_can_be_taken_when_its_time_is_up() -> No
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_what_has_expired_does_not_come_back_under_a_leader_whose_clock_is_slow(
+def test_expired_value_does_not_reappear_under_a_leader_with_a_slow_clock(
     reads: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Nobody removes it but who is told that it is gone.
+    # Disable background expiry, so that only a request that finds an expired value removes it.
     monkeypatch.setattr(Expiry, "look", lambda *_: (0, []))
     world = cluster()
     keys = [b"%d" % number for number in range(20)]
@@ -79,7 +79,7 @@ def told_absent(client: SimClient, key: bytes) -> bool:
     return False
 
 
-def test_expired_values_that_nobody_asks_for_are_removed_everywhere() -> None:
+def test_expired_values_are_removed_from_all_replicas_without_being_read() -> None:
     world = cluster()
     with world.client("n1") as client:
         client.put_many({b"%04d" % number: b"v" for number in range(1500)}, ttl_ms=3000)

@@ -1,4 +1,4 @@
-"""Gets from a node's own replica, and writes that share an entry and are answered before they are applied."""
+"""CP fast paths: reads from the local replica, and writes that share an entry and are acknowledged before apply."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.world import World
 
 
 def one_group(nodes: int = 3) -> tuple[World, list[int]]:
-    """Return a cluster, and its nodes with the leader first."""
+    """Return a cluster and a list of its nodes that starts with the leader."""
     world = World(nodes, replicas=nodes, plugin=mode_plugin("cp"), partitions=2)
     world.time.run(5)
     assert world.ask(0, "put", key=b"k", value=b"old")["ok"]
@@ -42,7 +42,7 @@ def test_each_replica_reads_the_last_write_from_its_own_data() -> None:
     assert frames.FORWARD not in kinds
 
 
-def test_a_follower_that_lacks_the_last_entry_has_the_leader_read() -> None:
+def test_lagging_follower_forwards_the_read_to_the_leader() -> None:
     world, (leader, behind, _) = one_group()
     world.network.silence(leader, behind)
     assert world.ask(leader, "put", key=b"k", value=b"new")["ok"]
@@ -51,7 +51,7 @@ def test_a_follower_that_lacks_the_last_entry_has_the_leader_read() -> None:
 
 
 @pytest.mark.parametrize("doubt", ["term", "learner"])
-def test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term(doubt: str) -> None:
+def test_replica_that_may_be_in_a_later_term_confirms_no_read(doubt: str) -> None:
     world, (leader, asked, away) = one_group()
     world.network.silence(away, leader, asked)
     log = group_at(world, asked).log
@@ -69,7 +69,7 @@ def test_two_of_five_replicas_confirm_no_read() -> None:
 
 
 @pytest.mark.parametrize("deadline_ms", [500, 900])
-def test_a_get_that_nobody_confirms_is_refused_within_its_deadline(deadline_ms: int) -> None:
+def test_unconfirmed_get_is_rejected_within_its_deadline(deadline_ms: int) -> None:
     world, (leader, follower, _) = one_group()
     world.network.silence(leader, follower)
     begun = world.time.now
@@ -77,7 +77,7 @@ def test_a_get_that_nobody_confirms_is_refused_within_its_deadline(deadline_ms: 
     assert world.time.now - begun <= deadline_ms / 1000
 
 
-def test_members_of_an_earlier_version_are_sent_nothing_that_they_do_not_know(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_members_are_sent_no_unsupported_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "KNOWS_READ_INDEX", 0)
     world, nodes = one_group()
     kinds = kinds_sent(world)
@@ -100,7 +100,7 @@ def test_writes_of_one_tick_share_an_entry_and_each_has_its_own_outcome() -> Non
 
 
 @pytest.mark.parametrize("other", [{"key": b"a"}, {"key": b"b", "ttl_ms": 50}])
-def test_writes_of_one_key_or_of_other_times_to_live_share_no_entry(other: dict[str, Any]) -> None:
+def test_writes_with_the_same_key_or_different_ttls_share_no_entry(other: dict[str, Any]) -> None:
     world, (leader, *_) = one_group()
     ids = world.send_together(
         leader, [{"op": "put", "key": b"a", "value": b"1"}, {"op": "put", "value": b"2", **other}]
@@ -109,7 +109,7 @@ def test_writes_of_one_key_or_of_other_times_to_live_share_no_entry(other: dict[
     assert len({world.replies[each]["rev"] for each in ids}) == 2
 
 
-def test_a_put_costs_its_leader_one_sync_and_every_kind_of_read_there_sees_it() -> None:
+def test_put_costs_the_leader_one_fsync_and_is_visible_to_every_kind_of_read() -> None:
     world, (leader, *_) = one_group()
     before = world.engines[leader].stats()["syncs"]
     for _ in range(20):

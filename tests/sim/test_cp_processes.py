@@ -1,4 +1,4 @@
-"""CP keyspaces on whole simulated nodes: what an idle node does, and how a clean stop looks to clients."""
+"""CP keyspaces on simulated processes: the cost of an idle node, and the effect of a clean stop on clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def led(world: World, name: str) -> int:
 
 
 @pytest.mark.parametrize(("groups", "leading"), [(64, [21, 21, 22]), (8, [2, 3, 3])])
-def test_the_groups_of_an_idle_node_are_led_in_turn_and_share_their_steps_and_frames(
+def test_idle_groups_spread_their_leaders_and_share_steps_and_frames(
     monkeypatch: pytest.MonkeyPatch, groups: int, leading: list[int]
 ) -> None:
     world = World(
@@ -35,14 +35,14 @@ def test_the_groups_of_an_idle_node_are_led_in_turn_and_share_their_steps_and_fr
     monkeypatch.setattr(Process, "take_frames", counted)
     steps = world.trace.steps
     world.timeline.run(10)
-    # A round in 0.3 s: a look, then two peers' heartbeats and two answers.
+    # A round takes 0.3 s. It consists of one timer step, two heartbeats from peers and two responses.
     rounds = 34
     assert len(came) <= 3 * rounds * 4
     assert world.trace.steps - steps <= 3 * (rounds * 5 + 10 * 2)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_clean_stop_hands_leadership_over_and_no_client_waits_for_an_election(seed: int) -> None:
+def test_clean_stop_transfers_leadership_so_clients_wait_for_no_election(seed: int) -> None:
     world = World(3, seed=seed, keyspaces=KEYSPACES)
     world.timeline.run(10)
     client = world.client("n2")

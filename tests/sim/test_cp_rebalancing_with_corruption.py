@@ -26,7 +26,7 @@ NEWER = {key: value[::-1] for key, value in VALUES.items()}
 
 @pytest.fixture
 def no_rebuild(monkeypatch):
-    """Leave corrupt members as they are, as happens while their group cannot spare a voter."""
+    """Disable the rebuild of corrupt replicas, as happens while their group cannot spare a voter."""
     monkeypatch.setattr(CorruptReplicas, "suspect", lambda *given: None)
 
 
@@ -99,7 +99,7 @@ def test_a_lost_replica_is_copied_from_the_owner_that_is_intact(no_rebuild, corr
     assert digests[target] == digests[owners[1 - corrupt_rank]]
 
 
-def test_a_corrupt_only_replica_stays_where_it_is():
+def test_corrupt_sole_replica_is_not_moved():
     world = cluster("cp", 2, replicas=1)
     (source,), _ = roles(world)
     corrupt(world, source)
@@ -161,7 +161,7 @@ def test_a_source_that_is_stuck_as_a_learner_is_replaced_from_the_other_owners(m
 @pytest.mark.parametrize("phase", ["before", "taking over"])
 @pytest.mark.parametrize("role", ["source", "target"])
 @pytest.mark.parametrize("mode", ["cp", "ap"])
-def test_a_rebalance_finishes_when_a_full_disk_has_room_again(mode, role, phase):
+def test_rebalance_finishes_when_a_full_disk_has_space_again(mode, role, phase):
     world = cluster(mode)
     (other, _, source), target = roles(world)
     disk = world.processes[source if role == "source" else target].disk

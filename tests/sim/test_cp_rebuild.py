@@ -1,4 +1,4 @@
-"""CP replicas whose data directory was emptied or restored: they agree on nothing by themselves, and are filled."""
+"""CP replicas whose data directory was emptied or restored. They cannot form a majority until they are rebuilt."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def cluster(**options: Any) -> World:
 
 
 def replace_disk(world: World, name: str, disk: MemoryDisk) -> None:
-    """Start a node on another disk, as after a repair."""
+    """Start a node with a different disk, as after a hardware repair."""
     world.processes[name].disk = disk
     world.timeline.run(20)
     world.start(name)
@@ -55,7 +55,7 @@ def bytes_kept(world: World, name: str) -> int:
     return sum(group.log.size_bytes for group in mode._replicas.groups.values())
 
 
-def test_a_new_cluster_begins_once_all_members_were_there() -> None:
+def test_new_cluster_serves_requests_only_after_all_members_have_connected() -> None:
     world = World(3, keyspaces=SPACES, partitions=4)
     world.kill("n3")
     world.timeline.run(10)
@@ -71,7 +71,7 @@ def test_a_new_cluster_begins_once_all_members_were_there() -> None:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away(is_restored: bool) -> None:
+def test_two_replaced_disks_form_no_majority_while_the_third_node_is_down(is_restored: bool) -> None:
     world = cluster()
     write(world, {b"k": b"old"})
     world.timeline.run(2)
@@ -98,7 +98,7 @@ def test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away(is_res
     assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
 
 
-def test_an_emptied_node_gets_what_is_not_in_the_log_and_counts_again() -> None:
+def test_emptied_node_receives_a_snapshot_and_becomes_a_voter_again() -> None:
     world = cluster()
     values = {b"%04d" % number: b"v" * 500 for number in range(1000)}
     write(world, values)
@@ -114,7 +114,7 @@ def test_an_emptied_node_gets_what_is_not_in_the_log_and_counts_again() -> None:
     assert read(world, "n1", list(values)) == values | {b"0000": b"new"}
 
 
-def test_a_member_that_was_away_for_long_is_filled_while_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_that_is_far_behind_catches_up_under_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 500_000)
     world = cluster()
     values = {b"%04d" % number: b"v" * 2000 for number in range(1000)}

@@ -1,4 +1,4 @@
-"""Two data centres, 80 ms apart there and back, and a witness in a third."""
+"""Two data centres with a round-trip time of 80 ms, and a witness in a third data centre."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def far_apart(mode: str, repair_far_bytes_s: int = 0, **settings: Any) -> World:
 
 @pytest.fixture
 def crossed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The frames that go between the first three nodes and the others."""
+    """Record the frames that are sent between the first three nodes and the other nodes."""
     found: list[bytes] = []
     send = World._send_peer
 
@@ -52,7 +52,7 @@ def are_equal(world: World, *names: str) -> bool:
 
 
 def with_relays(**settings: Any) -> tuple[World, SimClient]:
-    """Return a cluster whose first node knows who passes writes on, and a client of that node."""
+    """Return a cluster whose first node has discovered its relays, and a client of that node."""
     world = far_apart("ap", **settings)
     client = world.client("n1")
     client.put(b"first", b"value")
@@ -73,14 +73,14 @@ def typical_ms(world: World, client: SimClient, *, writes: bool) -> float:
 
 
 @pytest.mark.parametrize("node", ["n1", "n6", None])
-def test_writes_and_reads_wait_for_near_copies_alone(node: str | None) -> None:
+def test_writes_and_reads_wait_only_for_local_replicas(node: str | None) -> None:
     world = far_apart("ap")
     client = world.client(node)
     assert typical_ms(world, client, writes=True) < 10
     assert typical_ms(world, client, writes=False) < 10
 
 
-def test_soon_after_a_heal_writes_wait_for_near_copies_alone_again() -> None:
+def test_writes_wait_only_for_local_replicas_soon_after_a_heal() -> None:
     world = far_apart("ap")
     client = world.client("n1")
     world.partition("n1,n2,n3 | n4,n5,n6")
@@ -91,7 +91,7 @@ def test_soon_after_a_heal_writes_wait_for_near_copies_alone_again() -> None:
     assert typical_ms(world, client, writes=True) < 10
 
 
-def test_what_a_lost_data_centre_missed_crosses_the_long_link_once(crossed: list[bytes]) -> None:
+def test_writes_missed_by_a_data_centre_cross_the_wan_once(crossed: list[bytes]) -> None:
     world = far_apart("ap")
     client, values = world.client("n1"), {b"%d" % number: bytes(1000) for number in range(1000)}
     for name in ("n4", "n5", "n6"):
@@ -108,7 +108,7 @@ def test_what_a_lost_data_centre_missed_crosses_the_long_link_once(crossed: list
 @pytest.mark.parametrize(
     ("options", "times"), [({}, 1), ({"cl": "local_quorum"}, 1), ({"cl": "each_quorum"}, 3), ({"w": 2}, 3)], ids=str
 )
-def test_a_write_crosses_the_long_link_once_unless_far_copies_count_towards_a_demand(
+def test_write_crosses_the_wan_once_unless_remote_replicas_count_for_a_strict_quorum(
     crossed: list[bytes], options: dict[str, Any], times: int
 ) -> None:
     world, client = with_relays()
@@ -121,7 +121,7 @@ def test_a_write_crosses_the_long_link_once_unless_far_copies_count_towards_a_de
 
 
 @pytest.mark.parametrize("lost", ["n4", "n5", "n6"])
-def test_the_others_there_get_a_write_that_was_on_its_way_to_a_node_that_died(lost: str) -> None:
+def test_remote_replicas_get_a_write_that_was_in_flight_to_a_killed_node(lost: str) -> None:
     world, client = with_relays()
     client.put(b"key", b"value")
     world.kill(lost)
@@ -129,7 +129,7 @@ def test_the_others_there_get_a_write_that_was_on_its_way_to_a_node_that_died(lo
     assert are_equal(world, *{"n1", "n4", "n5", "n6"} - {lost})
 
 
-def test_a_relay_passes_on_its_own_record_so_that_nothing_travels_behind_its_tombstone(
+def test_relay_forwards_its_merged_record_instead_of_the_received_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     inside: list[bytes] = []
@@ -147,7 +147,7 @@ def test_a_relay_passes_on_its_own_record_so_that_nothing_travels_behind_its_tom
     assert [b"of the west" in frame for frame in inside if b"of the east" in frame] == [True, True]
 
 
-def test_repairs_keep_to_their_bound_between_data_centres_and_end(crossed: list[bytes]) -> None:
+def test_repairs_between_data_centres_respect_the_rate_limit_and_finish(crossed: list[bytes]) -> None:
     world = far_apart("ap", repair_far_bytes_s=64 << 10)
     for name in ("n4", "n5", "n6"):
         world.kill(name)
@@ -162,7 +162,7 @@ def test_repairs_keep_to_their_bound_between_data_centres_and_end(crossed: list[
     assert sum(map(len, crossed)) < 2 * 3_000_000
 
 
-def test_a_keyspace_may_name_a_level_instead_of_a_number() -> None:
+def test_keyspace_accepts_consistency_levels_for_r_and_w() -> None:
     world = far_apart("ap", r="each_quorum", w="local_quorum")
     client = world.client("n1")
     assert typical_ms(world, client, writes=True) < 10
@@ -173,7 +173,7 @@ def test_a_keyspace_may_name_a_level_instead_of_a_number() -> None:
     assert not client.put(b"key1", b"value").degraded
 
 
-def test_what_only_the_witness_still_has_survives_the_loss_of_a_data_centre() -> None:
+def test_entries_held_only_by_the_witness_survive_the_loss_of_a_data_centre() -> None:
     world = far_apart("cp")
     world.partition("n3,n4 | n1,n2,n5")
     world.timeline.run(3.0)
@@ -202,7 +202,7 @@ def test_leaders_return_to_their_data_centre_when_one_of_its_nodes_is_back() -> 
     assert {world.name_of(leader) for leader in world.processes["n1"].node.modes["cp"].leaders().values()} == {"n4"}
 
 
-def test_a_data_centre_alone_refuses_where_the_witness_is_lost_too() -> None:
+def test_isolated_data_centre_without_the_witness_rejects_writes() -> None:
     world = far_apart("cp")
     world.partition("n3,n4 | n1,n2 | n5")
     world.timeline.run(5.0)
@@ -210,7 +210,7 @@ def test_a_data_centre_alone_refuses_where_the_witness_is_lost_too() -> None:
         world.client("n1").put(b"key", b"value")
 
 
-def test_a_witness_is_caught_up_without_data_and_does_not_leave() -> None:
+def test_witness_catches_up_without_data_and_cannot_be_decommissioned() -> None:
     world = far_apart("cp")
     world.kill("n5")
     for number in range(50):
@@ -229,7 +229,7 @@ def test_a_witness_is_caught_up_without_data_and_does_not_leave() -> None:
     assert "witness" in str(refused)
 
 
-def test_the_fixture_has_new_nodes_share_the_data_as_far_away_as_their_data_centre() -> None:
+def test_node_added_to_the_fixture_gets_data_and_the_latency_of_its_data_centre() -> None:
     spaces = {"default": Keyspace(name="default", n=2)}
     cluster = SimulatedCluster(Sites.of({"east": 1, "west": 1}), spaces, delay_ms=80)
     added = cluster.add()
@@ -252,6 +252,6 @@ def test_the_fixture_has_new_nodes_share_the_data_as_far_away_as_their_data_cent
 
 
 @pytest.mark.parametrize("counts", [{"east": 0}, {"east": "many"}, {"east coast": 3}, {"north": "witness"}], ids=str)
-def test_sites_that_cannot_be_are_refused(counts: dict[str, object]) -> None:
+def test_invalid_sites_are_rejected(counts: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         Sites.of(counts)

@@ -1,4 +1,4 @@
-"""Many seeds, twice, in processes whose hashes differ: not one byte of any run may."""
+"""Many seeds run twice, in processes with different hash seeds. Both runs of a seed must be identical."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SECONDS = "10"
 
 
 def campaign(hash_seed: str) -> dict[str, Any]:
-    """Run the campaign in fresh processes; return what it printed."""
+    """Run the campaign in new processes and return its parsed output."""
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     command = [sys.executable, "-m", "kvbus", "torture", "--seeds", f"1-{SEEDS}", "--seconds", SECONDS, "-o", "json"]
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}

@@ -1,4 +1,4 @@
-"""Whole nodes under loss, crashes, full disks, overload and a stop: every call is answered once, and honestly."""
+"""Nodes under message loss, crashes, full disks, overload and shutdown. Each request gets one accurate reply."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEADLINE_MS = 1000
 
 
 def workload(world: World, *, nodes: int, operations: int, **demand: Any) -> dict[int, tuple[bytes, bytes]]:
-    """Send blind puts of unique values over 2 s, gets between them; return {request: (key, value)} of the puts."""
+    """Send blind puts of unique values, gets and scans for 2 s. Return the key and value of each put by request id."""
     puts: dict[int, tuple[bytes, bytes]] = {}
     for number in range(operations):
         key, value = b"k%d" % (number % 7), b"value %d" % number
@@ -36,7 +36,7 @@ def workload(world: World, *, nodes: int, operations: int, **demand: Any) -> dic
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", range(6))
-def test_under_loss_every_call_is_answered_once_in_time_and_no_acknowledged_put_is_lost(seed: int, nodes: int) -> None:
+def test_message_loss_causes_no_late_reply_and_loses_no_acknowledged_put(seed: int, nodes: int) -> None:
     world = World(nodes, seed=seed)
     world.network.loss = 0.3
     sent_at: dict[int, float] = {}
@@ -90,7 +90,7 @@ def test_crashes_lose_no_acknowledged_put(seed: int) -> None:
     assert acknowledged <= found
 
 
-def test_a_restarted_node_has_what_it_acknowledged_and_starts_a_new_epoch() -> None:
+def test_restarted_node_keeps_acknowledged_writes_and_starts_a_new_epoch() -> None:
     world = World(1, replicas=1)
     first = world.ask(0, "put", key=b"k", value=b"first")
     world.crash(0)
@@ -104,7 +104,7 @@ def test_a_restarted_node_has_what_it_acknowledged_and_starts_a_new_epoch() -> N
     assert sorted(world.ask(0, "get", key=b"k")["values"]) == [b"first", b"second"]
 
 
-def test_answers_to_an_earlier_start_change_nothing() -> None:
+def test_responses_to_a_previous_incarnation_are_ignored() -> None:
     world = World(3)
     world.network.slow = {(1, 0): 0.5, (2, 0): 0.5}
     lost = world.send(0, "put", key=b"k", value=b"v", w=3)
@@ -144,7 +144,7 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     assert digests == [script(World(5, seed=1))] * 2
 
 
-def test_overload_sheds_operations_definitely() -> None:
+def test_overload_sheds_operations_with_a_definite_error() -> None:
     world = World(3, limits=Limits(pending_ops=10))
     world.network.silence(0, 1, 2)
     held = [world.send(0, "put", key=b"%d" % number, value=b"v", w=2) for number in range(10)]
@@ -162,7 +162,7 @@ def test_overload_sheds_operations_definitely() -> None:
     assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
 
 
-def test_what_goes_over_the_limit_is_shed_and_the_rest_is_done() -> None:
+def test_only_operations_over_the_limit_are_shed() -> None:
     world = World(3, limits=Limits(pending_ops=10))
     keys = [b"%02d" % number for number in range(13)]
     reply = world.ask(0, "mput", keys=keys, values=keys)
@@ -174,7 +174,7 @@ def test_what_goes_over_the_limit_is_shed_and_the_rest_is_done() -> None:
     assert world.nodes[0].pending() == 0
 
 
-def test_a_stopping_node_finishes_what_is_in_flight_and_refuses_the_rest() -> None:
+def test_stopping_node_finishes_in_flight_requests_and_rejects_new_ones() -> None:
     world = World(3)
     held = [world.send(0, "put", key=b"k", value=b"v"), world.send(0, "mget", keys=[b"a", b"b"])]
     world.time.run(0.00015)
@@ -191,7 +191,7 @@ def test_a_stopping_node_finishes_what_is_in_flight_and_refuses_the_rest() -> No
 @pytest.mark.parametrize("deadline_ms", [4, 20, 100, 1500])
 @pytest.mark.parametrize("op", ["put", "get", "scan"])
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_no_answer_comes_behind_its_deadline(op: str, deadline_ms: int, nodes: int) -> None:
+def test_no_reply_arrives_after_its_deadline(op: str, deadline_ms: int, nodes: int) -> None:
     world = World(nodes)
     demands: dict[str, dict[str, Any]] = {"put": {"value": b"v", "w": 2}, "get": {"r": 3}, "scan": {"r": 3}}
     for i in range(nodes):
@@ -204,7 +204,7 @@ def test_no_answer_comes_behind_its_deadline(op: str, deadline_ms: int, nodes: i
         assert deadline_ms * 0.85 <= (world.time.now - before) * 1000 <= deadline_ms
 
 
-def test_a_full_disk_refuses_puts_and_serves_gets() -> None:
+def test_full_disk_rejects_puts_and_serves_gets() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     disk = world.disks[0]
@@ -216,7 +216,7 @@ def test_a_full_disk_refuses_puts_and_serves_gets() -> None:
     assert b"v" in world.ask(0, "get", key=b"k", r=1)["values"]
 
 
-def test_a_replica_with_a_full_disk_leaves_the_tally() -> None:
+def test_replica_with_a_full_disk_does_not_count_towards_the_quorum() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     for replica in (1, 2):
@@ -230,7 +230,7 @@ def test_a_replica_with_a_full_disk_leaves_the_tally() -> None:
     assert failed["error"]["acks"] == 1
 
 
-def test_random_ends_of_a_busy_node_leave_no_call_open() -> None:
+def test_random_link_failures_under_load_leave_no_request_pending() -> None:
     rng = Random(5)
     world = World(5, seed=5)
     for _ in range(30):

@@ -19,7 +19,7 @@ JOIN = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
 
 @pytest.fixture
 def old(monkeypatch):
-    """The nodes that announce no features at their next start. `conflicts` stands in for a new setting."""
+    """Return the set of nodes that announce no features at their next start. ``conflicts`` acts as a new setting."""
     names, hello = set(), assembly._hello
     monkeypatch.setitem(FEATURES, "newest", Feature(settings={"conflicts": ("siblings", "newest")}))
     monkeypatch.setattr(
@@ -44,7 +44,7 @@ def restart(world, name):
     world.timeline.run(5)
 
 
-def test_an_operation_is_refused_only_while_a_connected_member_lacks_it(old):
+def test_operation_is_rejected_only_while_a_connected_member_lacks_it(old):
     old.add("n3")
     world = cluster()
     code, message = refusal(ask(world, "n1", "incr", ks="bank", key=b"k"))

@@ -17,7 +17,7 @@ def without_n4(mode):
     return world
 
 
-def test_the_first_cp_keyspace_is_refused_until_all_members_are_up():
+def test_first_cp_keyspace_is_rejected_until_all_members_are_up():
     world = without_n4("ap")
     code, message = refusal(ask(world, "n1", "admin.keyspace", name="ledger", mode="cp"))
     assert code == "no_quorum"

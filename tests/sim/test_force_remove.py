@@ -54,7 +54,7 @@ def test_the_only_member_with_acknowledged_writes_is_not_removed(mode, directory
     assert [client.get(key).values for key in KEYS] == [[b"paid"]] * len(KEYS)
 
 
-def test_a_member_outside_the_endangered_groups_refuses_too():
+def test_member_outside_the_affected_groups_also_rejects_the_removal():
     world, _ = only_n2_and_n3_have_the_writes("cp", nodes=5)
     assert any(set(row) == {0, 1, 2} for row in world.topology.raft_voters)
     world.processes["n2"].disk = MemoryDisk()

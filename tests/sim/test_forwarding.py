@@ -1,4 +1,4 @@
-"""Writes at a node without a copy: five nodes, three replicas, one hop."""
+"""Forwarding of writes from a node that is not a replica of the key, in a cluster of five nodes with N = 3."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def hops(world: World) -> list[tuple[int, int]]:
     return seen
 
 
-def test_a_forwarded_put_takes_one_hop_and_its_token_comes_back() -> None:
+def test_forwarded_put_takes_one_hop_and_returns_its_token() -> None:
     for number in range(20):
         world, key = World(5, seed=number), b"key %d" % number
         world.time.run(1)
@@ -57,7 +57,7 @@ def test_any_node_serves_any_key() -> None:
         assert world.ask((number + 3) % 5, "get", key=key)["values"] == []
 
 
-def test_a_batch_goes_to_every_replica_set_and_comes_back_in_order() -> None:
+def test_batch_spans_replica_sets_and_returns_results_in_order() -> None:
     world = World(5)
     keys = [b"%d" % number for number in range(100)]
     put = world.ask(0, "mput", keys=keys, values=keys, receipt=True)
@@ -66,7 +66,7 @@ def test_a_batch_goes_to_every_replica_set_and_comes_back_in_order() -> None:
     assert world.ask(3, "mget", keys=keys[::-1])["values"] == [[key] for key in keys[::-1]]
 
 
-def test_a_degraded_mark_and_its_acks_are_relayed() -> None:
+def test_degraded_flag_and_ack_count_are_relayed() -> None:
     world, key = World(5), b"k"
     node = stranger(world, key)
     first, *others = owners(world, key)
@@ -79,7 +79,7 @@ def test_a_degraded_mark_and_its_acks_are_relayed() -> None:
 
 
 def with_full_key(key: bytes) -> tuple[World, int]:
-    """Return a world where ``key`` has all the siblings it may, and a stranger to it with a way to one owner only."""
+    """Return a cluster in which ``key`` is at the sibling limit, and a non-owner that can reach only one owner."""
     world = World(5)
     node = stranger(world, key)
     coordinator, *others = owners(world, key)
@@ -117,7 +117,7 @@ def test_each_relayed_operation_is_counted_by_its_outcome() -> None:
     assert world.nodes[node].pending() == 0
 
 
-def test_options_travel_with_the_put() -> None:
+def test_options_are_forwarded_with_the_put() -> None:
     world, key = World(5), b"k"
     node = stranger(world, key)
     put = world.ask(node, "put", key=key, value=b"v", ttl_ms=1000, w=3, receipt=True)
@@ -127,7 +127,7 @@ def test_options_travel_with_the_put() -> None:
 
 
 @pytest.mark.parametrize("cause", ["lost", "silent"])
-def test_a_coordinator_that_is_gone_leaves_the_outcome_unknown(cause: str) -> None:
+def test_lost_coordinator_leaves_the_outcome_unknown(cause: str) -> None:
     world, key = World(5), b"k"
     node = stranger(world, key)
     others = [other for other in range(5) if other != node]
@@ -144,7 +144,7 @@ def test_a_coordinator_that_is_gone_leaves_the_outcome_unknown(cause: str) -> No
     assert world.nodes[node].pending() == 0
 
 
-def test_no_reachable_replica_is_a_definite_refusal() -> None:
+def test_request_fails_definitely_if_no_replica_is_reachable() -> None:
     world, key = World(5), b"k"
     node = stranger(world, key)
     for other in owners(world, key):
@@ -154,7 +154,7 @@ def test_no_reachable_replica_is_a_definite_refusal() -> None:
         assert (error["code"], error["definite"], error["alive"]) == ("no_quorum", True, 0)
 
 
-def test_a_silent_coordinator_is_avoided_afterwards() -> None:
+def test_unresponsive_coordinator_is_avoided_afterwards() -> None:
     world, key = World(5), b"k"
     node = stranger(world, key)
     silent = owners(world, key)[0]
@@ -173,7 +173,7 @@ def test_puts_of_one_tick_on_one_key_are_all_coordinated() -> None:
     assert sorted(world.ask(node, "get", key=key, r=3)["values"]) == [b"0", b"1", b"2"]
 
 
-def test_more_puts_in_one_tick_than_a_batch_may_have_are_all_coordinated() -> None:
+def test_puts_in_one_tick_beyond_the_batch_key_limit_all_succeed() -> None:
     world = World(5, limits=Limits(batch_keys=8))
     requests = [{"op": "put", "key": b"%d" % number, "value": b"v"} for number in range(200)]
     ids = world.send_together(0, requests)
@@ -181,7 +181,7 @@ def test_more_puts_in_one_tick_than_a_batch_may_have_are_all_coordinated() -> No
     assert [world.replies[number].get("error") for number in ids] == [None] * 200
 
 
-def test_more_bytes_in_one_tick_than_a_request_may_have_are_all_coordinated() -> None:
+def test_puts_in_one_tick_beyond_the_request_size_limit_all_succeed() -> None:
     world = World(5, limits=Limits(request_bytes=20_000))
     requests = [{"op": "put", "key": b"%d" % number, "value": bytes(9000)} for number in range(50)]
     ids = world.send_together(0, requests)

@@ -1,4 +1,4 @@
-"""Who is alive: nodes gossip about heartbeats, and two of them must miss a member before it is down."""
+"""Failure detection by gossip. A member is marked down only when two nodes miss its heartbeats."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.sim.world import World as Bench
 
 
 def views(world: World, member: str) -> dict[str, tuple[str, list[str]]]:
-    """Return what each node that is up thinks of a member, and by whose word."""
+    """Return the status of ``member`` and the witnesses for that status, as seen by each running node."""
     index = world.topology.index[member]
     found: dict[str, tuple[str, list[str]]] = {}
     for name, process in world.processes.items():
@@ -45,7 +45,7 @@ def settled(nodes: int, seed: int = 1) -> World:
     return world
 
 
-def test_a_killed_node_is_down_by_the_word_of_all_others_and_up_when_it_is_back() -> None:
+def test_killed_node_is_marked_down_by_all_others_and_up_after_restart() -> None:
     world = settled(5)
     world.kill("n3")
     world.timeline.run(5)
@@ -60,14 +60,14 @@ def test_a_killed_node_is_down_by_the_word_of_all_others_and_up_when_it_is_back(
         world.timeline.run(0.25)
 
 
-def test_of_three_nodes_the_two_that_are_left_can_witness() -> None:
+def test_two_of_three_nodes_can_mark_the_third_down() -> None:
     world = settled(3)
     world.kill("n2")
     world.timeline.run(10)
     assert views(world, "n2") == dict.fromkeys(["n1", "n3"], ("down", ["n1", "n3"]))
 
 
-def test_the_word_of_a_witness_that_is_gone_does_not_count() -> None:
+def test_report_of_a_dead_witness_does_not_count() -> None:
     world = settled(3)
     world.kill("n2")
     world.timeline.run(10)
@@ -78,7 +78,7 @@ def test_the_word_of_a_witness_that_is_gone_does_not_count() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_one_cut_link_among_five_nodes_makes_nobody_suspect(seed: int) -> None:
+def test_one_failed_link_among_five_nodes_makes_no_node_suspect(seed: int) -> None:
     world = settled(5, seed)
     world.partition("n1,n3,n4,n5 | n2,n3,n4,n5")
     for _ in range(60):
@@ -86,7 +86,7 @@ def test_one_cut_link_among_five_nodes_makes_nobody_suspect(seed: int) -> None:
         assert all_up(world)
 
 
-def test_a_node_that_is_cut_off_suspects_all_and_is_believed_by_nobody() -> None:
+def test_isolated_node_suspects_all_peers_but_does_not_convince_them() -> None:
     world = settled(5)
     world.partition("n1")
     world.timeline.run(15)
@@ -100,7 +100,7 @@ def test_a_node_that_is_cut_off_suspects_all_and_is_believed_by_nobody() -> None
     assert all_up(world)
 
 
-def test_a_paused_node_comes_back_and_suspects_nobody() -> None:
+def test_resumed_node_is_marked_up_and_suspects_no_peer() -> None:
     world = settled(5)
     world.pause("n4")
     world.timeline.run(30)
@@ -112,7 +112,7 @@ def test_a_paused_node_comes_back_and_suspects_nobody() -> None:
     assert all_up(world)
 
 
-def test_lost_and_late_messages_make_nobody_down() -> None:
+def test_lost_and_delayed_messages_mark_no_node_down() -> None:
     world = settled(5)
     ways = [(a, b) for a in world.names for b in world.names if a != b]
     world.rule(ways, BadLine(loss=0.2, duplicate=0.2, overtake=0.2, delay=0.5, jitter=0.5))
@@ -131,14 +131,14 @@ def test_a_member_that_does_not_gossip_is_up_while_there_is_a_link_to_it(monkeyp
     assert views(world, "n3") == dict.fromkeys(["n1", "n2"], ("down", ["n1", "n2"]))
 
 
-def test_a_process_that_no_peer_accepts_does_not_speak_for_its_member() -> None:
+def test_process_rejected_by_its_peers_does_not_gossip() -> None:
     bench = Bench(3)
     bench.nodes[1].links.rejected_reason = "is an older start"
     bench.deliver(1, lambda tick: tick.jobs.append("gossip"))
     assert bench.nodes[1].gossip.rounds_total == 0
 
 
-def test_what_is_no_digest_is_counted_and_dropped() -> None:
+def test_malformed_digest_is_counted_and_dropped() -> None:
     bench = Bench(3)
     bench.deliver(0, lambda tick: tick.gossip.extend([b"", b"\1" * 100]))
     assert bench.nodes[0].metrics.peer_protocol_errors_total == 2
@@ -148,14 +148,14 @@ def test_what_is_no_digest_is_counted_and_dropped() -> None:
 
 
 def as_it_is(digest: Any) -> Any:
-    """Take the place of the codec, which would cost more than all else here."""
+    """Replace the codec, which would otherwise dominate the run time of the test."""
     return digest
 
 
 def rounds_until_all_know(nodes: int, seed: int) -> float:
-    """Let one of ``nodes`` crash; return after how many rounds all others take it for down.
+    """Crash one of ``nodes`` nodes, and return the number of rounds until all other nodes consider it down.
 
-    Each round takes a second, begun by each node at an instant of its own; a message takes up to 50 ms.
+    A round lasts one second, and each node starts its rounds at a random offset. A message takes up to 50 ms.
     """
     rng, time = Random(seed), Timeline()
     members = [Member(name=f"n{i}", client="", peer="", gossip="") for i in range(nodes)]
@@ -188,5 +188,5 @@ def rounds_until_all_know(nodes: int, seed: int) -> float:
     return time.now - crashed_at
 
 
-def test_a_hundred_nodes_know_of_a_crash_within_twelve_rounds() -> None:
+def test_hundred_nodes_detect_a_crash_within_twelve_rounds() -> None:
     assert median(rounds_until_all_know(100, seed) for seed in range(5)) <= 12

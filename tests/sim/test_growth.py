@@ -1,4 +1,4 @@
-"""A cluster that begins with one node gets as many copies as it is configured for, and serves meanwhile."""
+"""A cluster that starts with one node grows to its configured replication factor while it serves requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def has_member(world: World, name: str) -> bool:
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
-def test_a_cluster_of_one_node_grows_to_more_than_it_has_replicas(mode: str) -> None:
+def test_one_node_cluster_grows_beyond_its_replication_factor(mode: str) -> None:
     keyspace = Keyspace(name="default", mode=mode, n=3, r=2, w=2)
     world = World(1, seed=3, partitions=8, replicas=3, grows=True, keyspaces={"default": keyspace})
     world.settle()

@@ -13,7 +13,7 @@ def opened(world: World, **fields: object) -> None:
     world.timeline.run(2.0)
 
 
-def test_a_keyspace_of_a_mode_that_no_node_had_outlives_restarts_and_is_served_by_whoever_joins() -> None:
+def test_keyspace_with_a_new_mode_survives_restarts_and_is_served_by_new_nodes() -> None:
     world = World(3, seed=2, partitions=8)
     world.settle()
     opened(world, name="bank", mode="cp")
@@ -33,7 +33,7 @@ def test_a_keyspace_of_a_mode_that_no_node_had_outlives_restarts_and_is_served_b
     assert world.processes["n4"].node.modes["cp"].status()["groups"] > 0
 
 
-def test_new_settings_of_a_keyspace_count_at_all_nodes_and_its_mode_stays() -> None:
+def test_keyspace_settings_change_on_all_nodes_but_the_mode_cannot_change() -> None:
     world = World(3, seed=3, partitions=8)
     world.settle()
     opened(world, name="default", w=3)

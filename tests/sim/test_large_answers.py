@@ -1,4 +1,4 @@
-"""Reads of more bytes than one answer holds: what did not fit is said, or read again, and never dropped."""
+"""Reads that exceed the size limit of a response. Keys that do not fit are reported or read again, never dropped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 
 def holding(records: dict[bytes, bytes]) -> World:
-    """Return a world of three nodes that hold the same records."""
+    """Return a cluster of three nodes that hold the same records."""
     world = World(3)
     for node in range(3):
         store(world, node, records)
@@ -24,12 +24,12 @@ def holding(records: dict[bytes, bytes]) -> World:
 
 
 def large(keys: list[bytes], size: int = MIB) -> World:
-    """Return a world that holds a value of ``size`` bytes at each key."""
+    """Return a cluster that holds a value of ``size`` bytes under each key."""
     return holding({key: version(bytes(size)) for key in keys})
 
 
 def frames_of(world: World, kind: int) -> list[int]:
-    """Return the sizes of the frames of ``kind`` that leave from now on; they grow as time passes."""
+    """Return a list that collects the size of each frame of ``kind`` that is sent from now on."""
     sizes: list[int] = []
 
     def tap(way: tuple[int, int], frames: list[bytes]) -> None:
@@ -45,7 +45,7 @@ def too_large(reply: Reply) -> list[int]:
 
 
 @pytest.mark.parametrize("r", [1, 2, 3])
-def test_keys_behind_a_full_answer_are_too_large_and_those_before_it_are_read(r: int) -> None:
+def test_keys_beyond_the_reply_limit_are_too_large_and_earlier_keys_are_read(r: int) -> None:
     keys = [b"%d" % number for number in range(40)]
     world = large(keys)
     sizes = frames_of(world, READ_ANSWER)
@@ -54,7 +54,7 @@ def test_keys_behind_a_full_answer_are_too_large_and_those_before_it_are_read(r:
     assert "degraded" not in reply
     assert world.time.now < 0.1
     assert max(sizes, default=0) < READ_ANSWER_BYTES + MIB < MAX_FRAME_BYTES
-    # The reply is shorter still than an answer between nodes.
+    # The size limit of a client reply is lower than that of a response between nodes.
     assert refused == list(range(3, 40))
     assert all("by itself" in error["message"] for _, error in reply["errors"])
     for index in refused[:3]:
@@ -62,7 +62,7 @@ def test_keys_behind_a_full_answer_are_too_large_and_those_before_it_are_read(r:
 
 
 @pytest.mark.parametrize("r", [1, 2, 3])
-def test_what_a_replica_leaves_out_is_too_large_even_where_the_reply_has_room(r: int) -> None:
+def test_keys_omitted_by_a_replica_are_too_large_even_if_the_reply_has_space(r: int) -> None:
     keys = [b"%d" % number for number in range(40)]
     world = holding({key: version(bytes(MIB), expiry_ms=1) for key in keys})
     reply = world.ask(0, "mget", keys=keys, r=r)
@@ -71,7 +71,7 @@ def test_what_a_replica_leaves_out_is_too_large_even_where_the_reply_has_room(r:
     assert [token is None for token in reply["ctxs"]] == [False] * 7 + [True] * 33
 
 
-def test_a_key_named_many_times_does_not_multiply_the_bytes_on_the_wire() -> None:
+def test_repeated_key_does_not_multiply_the_bytes_on_the_wire() -> None:
     world = large([b"k"])
     sizes = frames_of(world, READ_ANSWER)
     reply = world.ask(0, "mget", keys=[b"k"] * 500, r=3)
@@ -79,14 +79,14 @@ def test_a_key_named_many_times_does_not_multiply_the_bytes_on_the_wire() -> Non
     assert sum(sizes) < 2 * (READ_ANSWER_BYTES + MIB)
 
 
-def test_a_record_longer_than_an_answer_is_still_read() -> None:
+def test_record_larger_than_the_response_limit_is_still_read() -> None:
     world = large([b"k", b"l"], READ_ANSWER_BYTES + 1)
     for key in (b"k", b"l"):
         assert len(world.ask(0, "get", key=key, r=3)["values"][0]) == READ_ANSWER_BYTES + 1
 
 
 @pytest.mark.parametrize("r", [1, 2, 3])
-def test_calls_that_come_behind_a_large_one_are_read_all_the_same(r: int) -> None:
+def test_requests_after_a_large_read_in_the_same_tick_succeed(r: int) -> None:
     keys = [b"%d" % number for number in range(20)]
     world = holding({**{key: version(bytes(MIB)) for key in keys}, b"small": version(b"v")})
     sizes = frames_of(world, READ_ANSWER)
@@ -110,7 +110,7 @@ def test_calls_that_come_behind_a_large_one_are_read_all_the_same(r: int) -> Non
     assert max(world.replied_at[request] for request in others) < 0.2
 
 
-def test_what_is_read_again_keeps_its_demand() -> None:
+def test_repeated_read_keeps_its_strict_quorum() -> None:
     keys = [b"%d" % number for number in range(20)]
     world = large(keys)
     ids = world.send_together(0, [{"op": "get", "key": key, "r": 3, "receipt": True} for key in keys])
@@ -119,7 +119,7 @@ def test_what_is_read_again_keeps_its_demand() -> None:
     assert len(dict.fromkeys(world.replied_at[request] for request in ids)) == 3
 
 
-def test_what_is_read_again_keeps_its_deadline() -> None:
+def test_repeated_read_keeps_its_deadline() -> None:
     keys = [b"%d" % number for number in range(20)]
     world = large(keys)
     world.network.slow = {(1, 0): 0.4, (2, 0): 0.4}
@@ -131,7 +131,7 @@ def test_what_is_read_again_keeps_its_deadline() -> None:
     assert world.nodes[0].pending() == 0
 
 
-def test_the_shortest_answer_decides_what_is_merged_and_a_small_one_what_is_asked_again() -> None:
+def test_responses_are_merged_up_to_the_shortest_and_the_rest_is_read_again() -> None:
     keys = [b"%d" % number for number in range(6)]
     world = World(3)
     for node in (0, 1, 2):

@@ -1,4 +1,4 @@
-"""Writes of more bytes than one frame may have: they go in several, and every one is counted by itself."""
+"""Writes that exceed the frame size limit are split into several frames, which are acknowledged separately."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.sim.world import World
 MIB = 1 << 20
 
 
-def test_a_batch_whose_records_pass_a_frame_is_stored_everywhere() -> None:
+def test_batch_larger_than_a_frame_is_stored_on_all_replicas() -> None:
     world = World(3)
     keys = [b"%d" % number for number in range(40)]
     for node in range(3):
@@ -36,7 +36,7 @@ def test_a_batch_whose_records_pass_a_frame_is_stored_everywhere() -> None:
         assert sorted(map(len, world.ask(1, "get", key=key, r=3)["values"])) == [5, MIB]
 
 
-def test_a_key_in_both_halves_of_a_long_tick_is_counted_once() -> None:
+def test_key_written_twice_in_a_large_tick_counts_once_in_memtable_bytes() -> None:
     world = World(3)
     keys = [b"%d" % number for number in range(10)]
     for node in range(3):

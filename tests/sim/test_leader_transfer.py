@@ -1,4 +1,4 @@
-"""Leadership that changes by order: no write is lost by it."""
+"""A leader transfer loses no write."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 
 
-def test_a_leader_that_stops_under_writes_hands_over_and_each_gets_its_answer() -> None:
+def test_leader_that_stops_under_writes_transfers_leadership_and_all_writes_succeed() -> None:
     world = World(3, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=1)
     world.settle()
     world.timeline.run(10)

@@ -33,7 +33,7 @@ CLUSTER_KINDS = LOCAL_KINDS | {"Raft truncation", "Raft trim", "Raft group forgo
 
 
 class Run:
-    """A world in which ``victim`` loses power when it writes the log record at ``cut``, a segment and an offset."""
+    """A simulated cluster in which ``victim`` loses power while it writes the record at ``cut`` (segment, offset)."""
 
     def __init__(self, nodes, victim, cut=None):
         self.world = World(
@@ -143,7 +143,7 @@ class Run:
         return not self.world.open_orders and self.world.is_agreed() and not self.world.is_moving()
 
     def victim_leads(self):
-        """Ask the leader to hand over to the victim, and report whether the victim leads."""
+        """Request a leader transfer to the victim, and report whether the victim is the leader."""
         victim = self.world.processes[self.victim]
         for name in self.world.members():
             process = self.world.processes[name]
@@ -153,7 +153,7 @@ class Run:
         return victim.node.modes["cp"].status()["leaders"]
 
     def check(self):
-        """Check what clients read, and that all replicas are identical."""
+        """Check the values that clients read, and check that all replicas are identical."""
         self.wait(lambda: all(self.world.processes[name].node.is_ready() for name in self.world.members()))
         assert self.call("cp", "incr", b"counter", id=b"once") == 1
         for keyspace, expected in self.expected.items():

@@ -26,7 +26,7 @@ NEWER = {key: value[::-1] for key, value in list(VALUES.items())[:50]}
 
 
 def lose_tail(world: World, name: str, kept: float, *, flushes: bool = True) -> None:
-    """Restart a node with only the share ``kept`` of the log records that it wrote since its last flush."""
+    """Restart a node with only the fraction ``kept`` of the log records that it wrote since its last flush."""
     if flushes:
         flush(world, name)
     world.kill(name)
@@ -60,7 +60,7 @@ def test_a_rebalance_finishes_after_a_node_lost_its_log_tail(mode, flushes, kept
 
 
 @pytest.mark.parametrize("kept", [0, 0.5])
-def test_an_only_replica_that_lost_its_log_tail_serves_its_tables(kept):
+def test_sole_replica_that_lost_its_log_tail_serves_its_tables(kept):
     world = cluster("cp", 1, replicas=1)
     write(world, NEWER)
     revision = world.client("n1").put(b"last", b"1").rev

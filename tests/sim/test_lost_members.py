@@ -1,4 +1,4 @@
-"""Members are given up, emptied or leave at the worst moments of a move: it ends, and all copies are there."""
+"""Members are force-removed, emptied or decommissioned during a rebalance, which still restores all replicas."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def assert_each_can_be_spared(world: World, value: bytes) -> None:
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("end", ["taker", "giver"])
-def test_a_move_ends_when_one_of_its_ends_is_given_up_while_the_replica_changes_hands(end: str, seed: int) -> None:
+def test_move_finishes_when_source_or_target_is_force_removed_during_takeover(end: str, seed: int) -> None:
     world = changed_before(4, seed)
     world.join("n5")
     world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
@@ -53,7 +53,7 @@ def test_a_move_ends_when_one_of_its_ends_is_given_up_while_the_replica_changes_
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_dead_node_that_was_told_to_leave_can_be_given_up(seed: int) -> None:
+def test_dead_node_that_is_being_decommissioned_can_be_force_removed(seed: int) -> None:
     world = changed_before(4, seed)
     world.kill("n4")
     world.timeline.run(5)
@@ -63,7 +63,7 @@ def test_a_dead_node_that_was_told_to_leave_can_be_given_up(seed: int) -> None:
     assert_each_can_be_spared(world, b"1")
 
 
-def test_a_node_that_was_leaving_stays_where_the_loss_of_another_one_leaves_too_few() -> None:
+def test_decommission_is_cancelled_if_a_force_removal_leaves_too_few_nodes() -> None:
     world = changed_before(4, 1)
     order(world, "n1", "leave", name="n3")
     world.kill("n4")
@@ -72,7 +72,7 @@ def test_a_node_that_was_leaving_stays_where_the_loss_of_another_one_leaves_too_
     assert world.members() == ["n1", "n2", "n3"]
 
 
-def test_a_node_that_dies_right_after_the_first_change_can_be_given_up() -> None:
+def test_node_that_dies_right_after_the_first_change_can_be_force_removed() -> None:
     world = world_of(4, 1)
     order(world, "n1", "weigh", name="n1", weight=1.001)
     assert world.topology.epoch == 2
@@ -84,7 +84,7 @@ def test_a_node_that_dies_right_after_the_first_change_can_be_given_up() -> None
 
 
 @pytest.mark.parametrize(("nodes", "seed"), [(5, 0), (5, 1), (6, 2)])
-def test_two_lost_nodes_of_a_cluster_that_never_changed_are_given_up_together_by_force(nodes: int, seed: int) -> None:
+def test_two_lost_nodes_of_an_unchanged_cluster_must_be_force_removed_together(nodes: int, seed: int) -> None:
     world = World(nodes, seed=seed, keyspaces=SPACES, partitions=16, raft_groups=8)
     world.settle()
     write(world, "n1", b"1")
@@ -102,7 +102,7 @@ def test_two_lost_nodes_of_a_cluster_that_never_changed_are_given_up_together_by
     assert_each_can_be_spared(world, b"1")
 
 
-def test_a_lost_data_centre_is_given_up_and_built_anew() -> None:
+def test_lost_data_centre_is_force_removed_and_rebuilt() -> None:
     world = with_a_witness()
     write(world, "n1", b"1")
     world.kill("n3")
@@ -130,7 +130,7 @@ def with_a_witness(copies: int = 2) -> World:
     return world
 
 
-def test_the_data_centre_with_more_nodes_can_be_given_up() -> None:
+def test_larger_data_centre_can_be_force_removed() -> None:
     world = with_a_witness()
     world.join("n6")
     world.timeline.run(10)
@@ -147,7 +147,7 @@ def test_the_data_centre_with_more_nodes_can_be_given_up() -> None:
 
 
 @pytest.mark.parametrize(("east", "west", "witness"), [("n1", "n2", "n3"), ("n1,n2", "n3,n4", "n5")])
-def test_a_data_centre_is_not_given_up_while_the_other_one_lacks_its_writes(
+def test_removing_a_data_centre_needs_force_while_the_other_lacks_its_writes(
     monkeypatch: pytest.MonkeyPatch, east: str, west: str, witness: str
 ) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
@@ -169,7 +169,7 @@ def test_a_data_centre_is_not_given_up_while_the_other_one_lacks_its_writes(
     write(world, west[:2], b"2")
 
 
-def test_a_data_centre_keeps_as_many_nodes_as_it_has_copies() -> None:
+def test_data_centre_keeps_at_least_as_many_nodes_as_replicas() -> None:
     world = with_a_witness()
     world.join("n6")
     world.timeline.run(10)
@@ -181,7 +181,7 @@ def test_a_data_centre_keeps_as_many_nodes_as_it_has_copies() -> None:
     assert 'dc = "west"' in refusal(moved)[1]
 
 
-def test_neither_end_of_the_move_of_an_only_copy_is_given_up() -> None:
+def test_source_of_a_moving_sole_replica_cannot_be_force_removed() -> None:
     world = World(3, seed=1, replicas=1, partitions=8)
     world.settle()
     order(world, "n1", "leave", name="n3")
@@ -191,7 +191,7 @@ def test_neither_end_of_the_move_of_an_only_copy_is_given_up() -> None:
     assert "only copy" in refusal(ask(world, "n1", "admin.leave", name="n3", lost=True))[1]
 
 
-def test_who_takes_over_from_a_node_that_is_being_filled_counts_when_it_has_heard_all_owners() -> None:
+def test_target_of_a_rebuilding_source_counts_only_after_syncing_with_all_owners() -> None:
     world = World(5, seed=1, partitions=8)
     world.settle()
     order(world, "n1", "weigh", name="n1", weight=1.001)
@@ -218,7 +218,7 @@ def test_who_takes_over_from_a_node_that_is_being_filled_counts_when_it_has_hear
     assert ask(world, third, "get", key=keys[0], pr=2)["values"] == [b"new"]
 
 
-def test_a_scan_goes_on_whose_owners_all_give_partitions_away_meanwhile() -> None:
+def test_scans_succeed_while_all_owners_transfer_partitions() -> None:
     world = changed_before(3, 2)
     client, found = world.open_plain_client("n1"), list[object]()
 
@@ -241,7 +241,7 @@ def test_repair_waits_for_no_node_that_has_left() -> None:
     assert ask(world, "n1", "admin.repair")["unreached"] == []
 
 
-def test_one_node_grows_to_three_under_nothing_but_reads() -> None:
+def test_one_node_grows_to_three_under_a_read_only_load() -> None:
     world = World(1, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=8, grows=True)
     world.settle()
     client = world.open_plain_client("n1")
@@ -259,7 +259,7 @@ def test_one_node_grows_to_three_under_nothing_but_reads() -> None:
 
 
 @pytest.mark.parametrize("keyspace", SPACES)
-def test_a_node_answers_all_that_it_has_begun_before_it_is_gone(keyspace: str) -> None:
+def test_decommissioned_node_replies_to_all_in_flight_requests(keyspace: str) -> None:
     world = changed_before(4, 1)
     client, codes = world.open_plain_client("n4"), set[str]()
 
@@ -285,7 +285,7 @@ def test_a_node_answers_all_that_it_has_begun_before_it_is_gone(keyspace: str) -
         ({"keyspaces": {"default": "ap"}}, '[keyspaces.agreed] mode = "cp"'),
     ],
 )
-def test_a_node_that_no_member_would_link_to_is_not_taken_in(fields: dict[str, object], fix: str) -> None:
+def test_node_with_incompatible_configuration_cannot_join(fields: dict[str, object], fix: str) -> None:
     world = world_of(3, 1)
     reply = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", **fields)
     assert fix in refusal(reply)[1]

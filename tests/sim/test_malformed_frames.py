@@ -1,4 +1,4 @@
-"""Peer frames that break the protocol: counted, and nothing else happens. Random bytes, cut frames, wrong answers."""
+"""Peer frames that violate the protocol (random bytes, truncated frames, wrong responses) are counted and ignored."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ KEYS = [b"a", b"b"]
 
 
 def captured(nodes: int) -> list[bytes]:
-    """Return one frame of each kind and size that a busy world sends."""
+    """Return one frame of each kind and size that a busy cluster sends."""
     world = World(nodes)
     frames: dict[tuple[int, int], bytes] = {}
     world.network.tap = lambda way, sent: frames.update({(frame[0], len(frame)): frame for frame in sent})
@@ -57,7 +57,7 @@ def errors(world: World, node: int = 0) -> int:
 
 
 def battered(world: World, garbage: list[bytes]) -> dict[int, Reply]:
-    """Let node 0 serve a put, gets and a scan while a peer throws ``garbage`` at it."""
+    """Make node 0 serve a put, gets and a scan while a peer sends it the frames in ``garbage``."""
     put = world.ask(0, "mput", keys=KEYS, values=[b"v", b"w"])
     requests = [
         world.send(0, "put", key=b"a", value=b"x", ctx=put["ctxs"][0]),
@@ -86,7 +86,7 @@ def test_random_bytes_change_nothing(garbage: list[bytes]) -> None:
 
 @given(st.integers(0x10, 0x1F), st.binary(max_size=60), st.integers(0, 1 << 42))
 @settings(max_examples=150)
-def test_random_bodies_of_every_kind_are_survived(kind: int, body: bytes, batch: int) -> None:
+def test_node_survives_random_bodies_of_every_frame_kind(kind: int, body: bytes, batch: int) -> None:
     world = World(3)
     replies = battered(world, [pack_head(kind, space=0, batch=batch, epoch=Epoch(1)) + body])
     assert all(reply["ok"] for reply in replies.values())
@@ -94,7 +94,7 @@ def test_random_bodies_of_every_kind_are_survived(kind: int, body: bytes, batch:
 
 @given(st.sampled_from(FRAMES), st.data())
 @settings(max_examples=250)
-def test_a_cut_frame_is_counted_and_changes_nothing(frame: bytes, data: st.DataObject) -> None:
+def test_truncated_frame_is_counted_and_changes_nothing(frame: bytes, data: st.DataObject) -> None:
     cut = data.draw(st.integers(0, len(frame) - 1))
     world = World(3)
     before = list(world.engines[0].scan(b"", b"\xff" * 40))
@@ -108,7 +108,7 @@ def test_a_cut_frame_is_counted_and_changes_nothing(frame: bytes, data: st.DataO
 
 @given(st.sampled_from(FRAMES), st.integers(0, 1 << 62), st.randoms(use_true_random=False))
 @settings(max_examples=150)
-def test_a_damaged_frame_is_survived(frame: bytes, batch: int, rng: Random) -> None:
+def test_node_survives_a_corrupt_frame(frame: bytes, batch: int, rng: Random) -> None:
     world = World(3)
     damaged = bytearray(frame)
     for _ in range(rng.randint(1, 4)):
@@ -118,7 +118,7 @@ def test_a_damaged_frame_is_survived(frame: bytes, batch: int, rng: Random) -> N
 
 
 def wrong_answers() -> list[tuple[int, bytes]]:
-    """Frames that parse, and answer something else than what was asked."""
+    """Return frames that can be parsed but do not match the request."""
     record = encode_one(bytes([9]) + bytes(11) + b"\1" + bytes(7), b"", 5, None, b"wrong")
     bad_record = record[:-1]
     head = bytes(6)
@@ -149,7 +149,7 @@ def wrong_answers() -> list[tuple[int, bytes]]:
 
 @pytest.mark.parametrize("flags", [0, EXHAUSTED])
 @pytest.mark.parametrize(("kind", "body"), wrong_answers())
-def test_an_answer_to_something_else_is_no_answer(kind: int, body: bytes, flags: int) -> None:
+def test_response_that_does_not_match_its_request_is_ignored(kind: int, body: bytes, flags: int) -> None:
     world = World(5)
     for node in range(5):
         world.ask(node, "mput", keys=[b"%d" % number for number in range(20)], values=[b"v"] * 20)
@@ -183,7 +183,7 @@ def test_an_unknown_batch_is_ignored() -> None:
     assert errors(world) == 0
 
 
-def test_a_frame_behind_a_broken_one_is_still_served() -> None:
+def test_frame_after_a_malformed_one_is_still_served() -> None:
     world = World(3)
     asked = pack_head(READ, space=0, batch=5, epoch=Epoch(1)) + pack_column([bytes(6) + b"key"])
     answers: list[bytes] = []
@@ -195,7 +195,7 @@ def test_a_frame_behind_a_broken_one_is_still_served() -> None:
     assert errors(world) == 2
 
 
-def test_exchange_frames_about_what_is_not_shared_are_counted_and_change_nothing() -> None:
+def test_invalid_anti_entropy_frames_are_counted_and_change_nothing() -> None:
     world = World(3)
     world.time.run(1)
     space = world.keyspace.space

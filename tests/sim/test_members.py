@@ -1,4 +1,4 @@
-"""Nodes join, leave and are given up while the cluster serves: nothing is lost, and who is no member serves nobody."""
+"""Nodes join, leave and are force-removed in a running cluster. No data is lost, and former members serve no data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def write(world: World, near: str, value: bytes) -> None:
 
 
 def missing(world: World, near: str, value: bytes) -> list[tuple[str, bytes]]:
-    """Return what a node does not answer with ``value``."""
+    """Return the keyspace and key of each read through ``near`` that does not return ``value``."""
     found: list[tuple[str, bytes]] = []
     for keyspace in SPACES:
         client = world.client(near, keyspace=keyspace)
@@ -47,7 +47,7 @@ def missing(world: World, near: str, value: bytes) -> list[tuple[str, bytes]]:
 
 
 def ask(world: World, near: str, op: str, **fields: object) -> Mapping[str, object]:
-    """Return a node's answer to one request, or nothing where it has none for 10 s."""
+    """Return a node's reply to one request, or an empty mapping if the node does not reply within 10 s."""
     answers: list[Mapping[str, object] | None] = []
     client = world.open_plain_client(near)
     world.timeline.run(1)
@@ -68,7 +68,7 @@ def end_moves(world: World) -> None:
 
 
 def held(world: World, name: str) -> list[str]:
-    """Return the keyspaces of which a node has anything, and "log" where it has one of a Raft group."""
+    """Return the keyspaces for which a node stores data, and "log" if it stores a Raft log."""
     engine = world.processes[name].engine
     found = [each for each, keyspace in SPACES.items() if has_keys(engine, keyspace, 8)]
     return found + ["log"] * any(engine.raft_log.last_index(number) for number in engine.raft_log.groups())
@@ -95,9 +95,9 @@ def test_a_fourth_node_joins_and_another_one_leaves_and_nothing_is_lost() -> Non
         assert (code, "no member of the cluster any more" in message) == ("shutting_down", True)
 
 
-def test_a_node_that_was_given_up_while_cut_off_serves_nobody_when_it_comes_back() -> None:
+def test_node_force_removed_while_isolated_serves_no_reads_after_the_heal() -> None:
     world = world_of(4, 3)
-    # The first change of all needs all members.
+    # The first topology change needs all members.
     assert ask(world, "n1", "admin.weigh", name="n1", weight=1.1)["ok"]
     write(world, "n1", b"1")
     end_moves(world)
@@ -114,7 +114,7 @@ def test_a_node_that_was_given_up_while_cut_off_serves_nobody_when_it_comes_back
     assert world.members() == ["n1", "n2", "n3"]
 
 
-def test_a_minority_changes_no_members_and_goes_on_serving_what_is_available() -> None:
+def test_minority_rejects_membership_changes_but_serves_ap_keyspaces() -> None:
     world = world_of(3, 4)
     write(world, "n1", b"1")
     assert ask(world, "n1", "admin.weigh", name="n1", weight=2.0)["ok"]
@@ -129,7 +129,7 @@ def test_a_minority_changes_no_members_and_goes_on_serving_what_is_available() -
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_move_goes_on_after_its_taker_and_its_giver_have_died_in_the_middle(seed: int) -> None:
+def test_move_resumes_after_its_target_and_source_crash(seed: int) -> None:
     world = world_of(3, 10 + seed)
     write(world, "n1", b"1")
     world.join("n4")
@@ -146,13 +146,13 @@ def test_a_move_goes_on_after_its_taker_and_its_giver_have_died_in_the_middle(se
     assert missing(world, giver, b"1") == []
 
 
-def test_replicas_that_were_given_away_and_come_back_while_their_node_was_down_are_whole() -> None:
+def test_replicas_that_move_back_to_a_node_that_was_down_are_complete() -> None:
     world = world_of(4, 20)
     write(world, "n1", b"1")
     assert ask(world, "n1", "admin.weigh", name="n4", weight=0.2)["ok"]
     world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
     world.timeline.run(60, until=lambda: not world.is_moving())
-    # What it gave away is still on its disk.
+    # The replicas that n4 has transferred are still on its disk.
     world.kill("n4")
     write(world, "n2", b"2")
     assert ask(world, "n1", "admin.weigh", name="n4", weight=1.0)["ok"]
@@ -162,10 +162,10 @@ def test_replicas_that_were_given_away_and_come_back_while_their_node_was_down_a
     assert missing(world, "n4", b"2") == []
 
 
-def test_a_move_from_a_node_whose_directory_was_emptied_meanwhile_loses_nothing() -> None:
+def test_move_loses_nothing_if_the_source_is_emptied_during_it() -> None:
     world = world_of(3, 30)
     write(world, "n1", b"1")
-    # Its last start must lie further back than a new directory's first one.
+    # The incarnation of a new data directory comes from the clock and must be later than the node's last start.
     world.timeline.run(20)
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
@@ -180,7 +180,7 @@ def test_a_move_from_a_node_whose_directory_was_emptied_meanwhile_loses_nothing(
 
 
 @pytest.mark.parametrize("end", ["taker", "giver"])
-def test_a_snapshot_to_a_new_owner_that_broke_off_begins_anew(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
+def test_interrupted_snapshot_transfer_to_a_new_owner_restarts(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 3000)
     world = world_of(3, 40)

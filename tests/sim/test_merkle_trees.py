@@ -1,4 +1,4 @@
-"""Hash trees follow all that changes a node's copy, and what goes wrong behind their backs is found in the end."""
+"""Merkle trees track every change to a replica, and changes that bypass a tree are eventually detected."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def expire(world: Processes) -> None:
 
 
 def followed(process: Process) -> dict[bytes, Tree]:
-    """Return the trees that the node has, each up to date."""
+    """Bring the node's Merkle trees up to date and return them."""
     mode: Any = process.node.modes["ap"]
     found: dict[bytes, Tree] = {}
     for head in mode._replica.changes.followed:
@@ -82,7 +82,7 @@ def test_trees_follow_every_kind_of_change(change: Callable[[Processes], None], 
 
 
 @pytest.mark.parametrize("node", range(3))
-def test_a_difference_behind_a_trees_back_is_found_within_the_time_that_a_tree_may_have(node: int) -> None:
+def test_change_that_bypasses_a_tree_is_found_when_the_tree_reaches_its_maximum_age(node: int) -> None:
     world = World(3)
     world.time.run(1)
     fill(world, 300)

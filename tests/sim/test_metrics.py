@@ -1,4 +1,4 @@
-"""A node counts each operation once: by kind, mode and what became of it; failures of quorums and shed ones besides."""
+"""A node counts each operation once by kind, mode and outcome. It also counts quorum failures and shed operations."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ def metrics_of(world: World, node: int) -> Metrics:
 
 
 def requests(world: World, node: int) -> dict[tuple[str, str], int]:
-    """Return how many operations of mode ap the node has counted, by kind and outcome."""
+    """Return the number of AP operations that the node has counted, by kind and outcome."""
     found = metrics_of(world, node).request_seconds
     assert {mode for _, mode, _ in found} <= {"ap"}
     return {(op, outcome): sum(histogram.counts) for (op, _, outcome), histogram in found.items()}
 
 
 def quorums(world: World, node: int) -> dict[str, int]:
-    """Return how many quorums of mode ap the node has counted, by kind of operation."""
+    """Return the number of AP quorums that the node has counted, by kind of operation."""
     found = metrics_of(world, node).quorum_seconds
     assert {mode for _, mode in found} <= {"ap"}
     return {op: sum(histogram.counts) for (op, _), histogram in found.items()}
 
 
-def test_each_operation_is_counted_once_by_the_node_that_coordinates_it_and_by_no_other() -> None:
+def test_each_operation_is_counted_once_and_only_by_its_coordinator() -> None:
     world = World(3)
     for key in KEYS[:3]:
         assert world.ask(0, "put", key=key, value=b"v")["ok"]
@@ -50,7 +50,7 @@ def test_each_operation_is_counted_once_by_the_node_that_coordinates_it_and_by_n
         assert (requests(world, replica), quorums(world, replica)) == ({}, {})
 
 
-def test_what_arrives_together_is_counted_operation_by_operation() -> None:
+def test_requests_in_one_tick_are_counted_per_operation() -> None:
     world = World(3)
     puts = [{"op": "put", "key": key, "value": b"v"} for key in KEYS]
     world.send_together(0, [*puts, {"op": "mget", "keys": KEYS}, {"op": "get", "key": b"k", "r": 4}])
@@ -59,7 +59,7 @@ def test_what_arrives_together_is_counted_operation_by_operation() -> None:
     assert metrics_of(world, 0).quorum_failures == {"no_quorum": 1}
 
 
-def test_a_demand_that_cannot_be_met_is_counted_as_no_quorum_once_an_operation() -> None:
+def test_impossible_strict_quorum_is_counted_as_no_quorum_per_operation() -> None:
     world = World(3)
     assert world.ask(0, "put", key=b"k", value=b"v", w=4)["error"]["code"] == "no_quorum"
     assert len(world.ask(0, "mput", keys=KEYS, values=KEYS, w=4)["errors"]) == 8
@@ -70,7 +70,7 @@ def test_a_demand_that_cannot_be_met_is_counted_as_no_quorum_once_an_operation()
     assert quorums(world, 0) == {}
 
 
-def test_a_demand_that_is_not_met_in_time_is_counted_as_timeout_with_the_time_it_took() -> None:
+def test_strict_quorum_timeout_is_counted_with_its_duration() -> None:
     world = World(3)
     world.network.silence(0, 1, 2)
     numbers = world.send_together(
@@ -91,7 +91,7 @@ def test_a_demand_that_is_not_met_in_time_is_counted_as_timeout_with_the_time_it
     assert waited.counts[SECONDS_BUCKETS.index(1.0)] == 8
 
 
-def test_an_operation_that_is_refused_by_itself_is_counted_apart_from_its_batch() -> None:
+def test_rejected_operation_is_counted_separately_from_its_batch() -> None:
     world = World(3, limits=Limits(siblings=3))
     for number in range(3):
         assert world.ask(0, "put", key=KEYS[0], value=b"%d" % number, ctx=b"")["ok"]
@@ -105,7 +105,7 @@ def test_an_operation_that_is_refused_by_itself_is_counted_apart_from_its_batch(
     assert quorums(world, 0) == {"put": 4}
 
 
-def test_a_forwarded_put_is_counted_where_it_came_in_and_where_it_was_coordinated() -> None:
+def test_forwarded_put_is_counted_by_the_receiving_node_and_the_coordinator() -> None:
     world = World(5)
     owners = world.topology.owners[partition_of(key_hash("default", KEYS[0]), world.topology.shift)]
     outsider, *_ = [node for node in range(5) if node not in owners]
@@ -131,7 +131,7 @@ def test_siblings_are_counted_where_a_write_is_coordinated() -> None:
     assert sum(metrics_of(world, 1).siblings.counts) == 0
 
 
-def test_shed_operations_are_counted_each_and_as_overloaded() -> None:
+def test_each_shed_operation_is_counted_as_overloaded() -> None:
     world = World(3, limits=Limits(pending_ops=6))
     assert len(world.ask(0, "mput", keys=KEYS, values=KEYS)["errors"]) == 2
     world.network.silence(0, 1, 2)
@@ -163,7 +163,7 @@ def test_a_histogram_puts_a_whole_batch_into_the_bucket_of_its_duration() -> Non
     assert histogram.total == pytest.approx(0.0005 * 2 + 0.00051 * 4 + 0.7 * 8 + 10.0 * 16 + 10.1 * 32)
 
 
-def test_answers_of_too_few_copies_are_counted_as_degraded_operation_by_operation() -> None:
+def test_degraded_replies_are_counted_per_operation() -> None:
     world = World(3)
     assert world.ask(0, "mput", keys=KEYS, values=KEYS)["ctxs"]
     assert metrics_of(world, 0).degraded_total == 0

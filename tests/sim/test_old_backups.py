@@ -38,7 +38,7 @@ def test_a_backup_from_before_the_other_directories_is_rebuilt(emptied):
     assert missing(world, "n1", b"2") == []
 
 
-def test_a_backup_of_another_cluster_with_the_same_name_is_refused():
+def test_backup_of_another_cluster_with_the_same_name_is_rejected():
     other, world = world_of(3, 1), world_of(3, 0)
     for each in (other, world):
         restart_with(each, "n2", MemoryDisk())

@@ -1,4 +1,4 @@
-"""What one client sends without waiting takes effect on each key in the order in which it was sent."""
+"""The pipelined operations of one client take effect on each key in the order in which they were sent."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def some_request(mode: str, rng: Random, number: int) -> Request:
 
 
 class Register:
-    """What a key may hold, after operations that came one by one."""
+    """A model of the values that a key can have after a sequence of operations."""
 
     def __init__(self) -> None:
         self.value: bytes | None = None
-        # Whose writes ended in a timeout, and may be applied at any time.
+        # The values of writes that timed out. These writes can take effect at any time.
         self.unknown: list[bytes | None] = []
 
     def wrote(self, value: bytes | None, error: Any) -> None:
@@ -58,7 +58,7 @@ class Register:
 
 
 def judge(requests: list[Request], replies: list[Request]) -> int:
-    """Replay what was asked in order; return how many gets were compared with exactly one value."""
+    """Replay the requests in order, and return the number of gets that had exactly one permitted result."""
     held, exact = {key: Register() for key in KEYS}, 0
     for asked, reply in zip(requests, replies, strict=True):
         error, op = reply.get("error"), asked["op"]
@@ -95,7 +95,7 @@ def sent_without_waiting(world: World, node: int, requests: list[Request], troub
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_client_that_does_not_wait_sees_what_one_sees_that_does(mode: str, seed: int) -> None:
+def test_pipelined_requests_behave_like_sequential_requests(mode: str, seed: int) -> None:
     world, rng = World(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
     world.time.run(5)
     requests = [some_request(mode, rng, number) for number in range(120)]
@@ -104,7 +104,7 @@ def test_a_client_that_does_not_wait_sees_what_one_sees_that_does(mode: str, see
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("asked", [["ab"], ["abc", "b"], ["ab", "ba", "bab"]])
-def test_batches_that_waited_get_the_values_of_their_own_keys(mode: str, asked: list[str]) -> None:
+def test_held_batches_return_the_values_of_their_own_keys(mode: str, asked: list[str]) -> None:
     world = World(plugin=mode_plugin(mode))
     world.time.run(5)
     requests: list[Request] = [{"op": "mput", "keys": [b"b", b"a"], "values": [b"of b", b"of a"]}]
@@ -117,7 +117,7 @@ def test_batches_that_waited_get_the_values_of_their_own_keys(mode: str, asked: 
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
-def test_what_waits_at_a_node_that_stops_is_refused_once_and_soon(mode: str) -> None:
+def test_stopping_node_rejects_held_operations_once_and_promptly(mode: str) -> None:
     world = World(plugin=mode_plugin(mode))
     world.time.run(5)
     batch = {"op": "mput", "keys": [b"a", b"b"], "values": [b"2", b"2"]}
@@ -136,7 +136,7 @@ def test_what_waits_at_a_node_that_stops_is_refused_once_and_soon(mode: str) -> 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(10))
-def test_order_holds_while_an_owner_or_leader_goes_away(mode: str, seed: int) -> None:
+def test_order_holds_when_an_owner_or_leader_crashes(mode: str, seed: int) -> None:
     world, rng = World(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
     world.time.run(5)
     asked = next(node for node in range(NODES) if node != world.first_owner(b"a"))
@@ -146,7 +146,7 @@ def test_order_holds_while_an_owner_or_leader_goes_away(mode: str, seed: int) ->
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(6))
-def test_the_python_client_keeps_order_while_nodes_stop_and_die_and_come_back(mode: str, seed: int) -> None:
+def test_python_client_keeps_order_while_nodes_stop_crash_and_restart(mode: str, seed: int) -> None:
     world = WholeWorld(3, seed=seed, keyspaces={"default": Keyspace(name="default", mode=mode, n=3, r=2, w=2)})
     world.settle()
     shell, rng = world.open_shell(*world.names, routing="topology"), Random(seed)

@@ -1,4 +1,4 @@
-"""Puts and deletes without a context: they replace what is there, whichever node coordinates them."""
+"""Puts and deletes without a context replace the existing versions, regardless of which node coordinates them."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def test_a_put_replaces_and_a_delete_deletes_through_any_node() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_one_value_is_there_after_each_write_though_nodes_were_cut_off(seed: int) -> None:
-    """A node that missed writes coordinates as soon as it is back."""
+def test_each_write_leaves_one_value_despite_network_partitions(seed: int) -> None:
+    """A node that missed writes coordinates new writes as soon as it reconnects."""
     world, rng = World(3, seed=seed), Random(seed)
     lone: int | None = None
     for number in range(60):
@@ -46,7 +46,7 @@ def test_one_value_is_there_after_each_write_though_nodes_were_cut_off(seed: int
         assert values(world, node, r=2) == ([] if value is None else [value]), f"after write {number}"
 
 
-def test_a_coordinator_that_missed_writes_is_told_and_writes_once_more() -> None:
+def test_coordinator_that_missed_writes_repeats_its_write_once() -> None:
     world = World(3)
     for number in range(3):
         assert world.ask(0, "put", key=b"k", value=b"%d" % number, w=3)["ok"]
@@ -65,7 +65,7 @@ def test_a_coordinator_that_missed_writes_is_told_and_writes_once_more() -> None
     assert sent[frames.WRITE] == 2
 
 
-def test_only_what_has_no_context_is_written_once_more() -> None:
+def test_only_writes_without_a_context_are_repeated() -> None:
     world = World(3)
     for key in (b"a", b"b", b"c"):
         assert world.ask(0, "put", key=key, value=b"old", w=3)["ok"]
@@ -81,8 +81,8 @@ def test_only_what_has_no_context_is_written_once_more() -> None:
     assert values(world, key=b"c", r=3) == [b"3"]
 
 
-def test_a_write_that_was_replaced_meanwhile_is_not_written_once_more() -> None:
-    """Both are on their way at once: neither may bring back the other, and one of them is left."""
+def test_write_that_was_already_replaced_is_not_repeated() -> None:
+    """Both writes are in flight together. Neither may resurrect the other, and exactly one must remain."""
     for seed in range(20):
         world = World(3, seed=seed)
         world.network.silence(2, 0, 1)
@@ -94,7 +94,7 @@ def test_a_write_that_was_replaced_meanwhile_is_not_written_once_more() -> None:
         assert values(world, seed % 3, r=3) == [b"second"]
 
 
-def test_two_sides_of_a_partition_leave_siblings() -> None:
+def test_writes_on_both_sides_of_a_network_partition_become_siblings() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"old", w=3)
     for node in (1, 2):
@@ -109,7 +109,7 @@ def test_two_sides_of_a_partition_leave_siblings() -> None:
     assert values(world, r=3) == [b"plain"]
 
 
-def test_the_newest_write_wins_where_the_keyspace_says_so() -> None:
+def test_last_write_wins_if_the_keyspace_is_configured_for_it() -> None:
     world = World(3, conflicts="newest")
     for node in (1, 2):
         world.network.set_link(0, node, False)
@@ -126,7 +126,7 @@ def test_the_newest_write_wins_where_the_keyspace_says_so() -> None:
     assert (page["keys"], page["values"]) == ([b"k"], [[b"late"]])
 
 
-def test_a_session_that_expires_again_and_again_is_written_for_ever() -> None:
+def test_repeatedly_expiring_key_never_reaches_the_sibling_limit() -> None:
     world = World(3)
     for number in range(250):
         assert world.ask(number % 3, "put", key=b"session", value=b"x", ttl_ms=1, ctx=b"")["ok"]
@@ -135,7 +135,7 @@ def test_a_session_that_expires_again_and_again_is_written_for_ever() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_after_a_heal_a_delete_removes_what_the_lone_side_wrote(seed: int) -> None:
+def test_delete_after_a_heal_removes_the_write_of_the_isolated_node(seed: int) -> None:
     world = World(3, seed=seed)
     for node in (1, 2):
         world.network.set_link(0, node, False)
@@ -150,7 +150,7 @@ def test_after_a_heal_a_delete_removes_what_the_lone_side_wrote(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_node_with_a_full_disk_does_not_hide_what_another_one_keeps(seed: int) -> None:
+def test_node_with_a_full_disk_does_not_hide_versions_on_another_replica(seed: int) -> None:
     world = World(3, seed=seed)
     world.network.silence(2, 0, 1)
     assert world.ask(0, "put", key=b"k", value=b"missed", w=2)["ok"]
@@ -162,9 +162,9 @@ def test_a_node_with_a_full_disk_does_not_hide_what_another_one_keeps(seed: int)
     assert reply.get("degraded") or not reply["ok"] or values(world, 1, r=2) == []
 
 
-def test_nodes_that_write_the_same_key_wait_for_one_that_lags_and_other_keys_do_not() -> None:
+def test_only_writes_to_contested_keys_wait_for_a_lagging_replica() -> None:
     world = World(3)
-    world.time.run(1.0)  # Until copies were compared, a write waits for all of them.
+    world.time.run(1.0)  # Before the first anti-entropy exchange, a write waits for all replicas.
     world.network.slow[0, 1] = 0.1
     writers: dict[int, int] = {}
     sent: Counter[int] = Counter()

@@ -1,4 +1,4 @@
-"""Quorum counting through whole nodes: what is waited for, what it is worth, and what is said when it is missed."""
+"""AP quorums on complete nodes: which replicas a request waits for, its guarantee, and how a miss is reported."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def code(reply: Reply) -> tuple[str, bool]:
 
 @pytest.mark.parametrize("w", [1, 2, 3])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_put_is_answered_with_w_durable_copies_and_never_before(w: int, seed: int) -> None:
+def test_put_is_acknowledged_only_after_w_replicas_are_durable(w: int, seed: int) -> None:
     world = World(3, seed=seed)
     copies: list[int] = []
     world.on_reply = lambda reply: copies.append(durable_copies(world, b"a value"))
@@ -29,7 +29,7 @@ def test_a_put_is_answered_with_w_durable_copies_and_never_before(w: int, seed: 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_nothing_is_read_that_a_power_cut_could_take_back(seed: int) -> None:
+def test_reads_return_only_durable_values(seed: int) -> None:
     world = World(3, seed=seed)
     seen: list[tuple[Reply, int]] = []
     world.on_reply = lambda reply: seen.append((reply, durable_copies(world, b"a value")))
@@ -77,7 +77,7 @@ def test_a_read_may_be_stale_where_r_plus_w_does_not_exceed_n() -> None:
     assert world.ask(2, "get", key=b"k")["values"] == [b"new"]
 
 
-def test_one_dead_replica_costs_nothing_and_no_waiting() -> None:
+def test_one_dead_replica_causes_no_degradation_and_no_delay() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     world.crash(2)
@@ -89,7 +89,7 @@ def test_one_dead_replica_costs_nothing_and_no_waiting() -> None:
         assert world.time.now - before < 0.02
 
 
-def test_two_dead_replicas_leave_degraded_answers() -> None:
+def test_two_dead_replicas_cause_degraded_replies() -> None:
     world = World(3)
     world.crash(1)
     world.crash(2)
@@ -108,7 +108,7 @@ def test_two_dead_replicas_leave_degraded_answers() -> None:
      ("delete", {"w": 2}, 2), ("get", {"r": 2}, 2), ("get", {"pr": 2}, 2), ("get", {"cl": "each_quorum"}, 2),
      ("scan", {"r": 2}, 2)],
 )  # fmt: skip
-def test_a_demand_that_this_side_cannot_meet_is_refused_and_nothing_is_stored(
+def test_unreachable_strict_quorum_is_rejected_and_stores_nothing(
     op: str, demand: dict[str, Any], required: int
 ) -> None:
     world = World(3)
@@ -122,7 +122,7 @@ def test_a_demand_that_this_side_cannot_meet_is_refused_and_nothing_is_stored(
 
 
 @pytest.mark.parametrize("demand", [{"w": 2}, {"pw": 2}, {"cl": "quorum"}])
-def test_a_demand_on_replicas_that_take_no_more_bytes_is_refused_and_nothing_is_stored(demand: dict[str, Any]) -> None:
+def test_strict_quorum_on_congested_links_is_rejected_and_stores_nothing(demand: dict[str, Any]) -> None:
     world = World(3)
     for peer in (1, 2):
         world.nodes[0].links.sent(NodeIndex(peer), world.time.now, 65 << 20)
@@ -133,7 +133,7 @@ def test_a_demand_on_replicas_that_take_no_more_bytes_is_refused_and_nothing_is_
     assert world.ask(0, "get", key=b"k", r=2)["values"] == []
 
 
-def test_a_target_on_replicas_that_take_no_more_bytes_is_degraded() -> None:
+def test_best_effort_quorum_on_congested_links_is_degraded() -> None:
     world = World(3)
     for peer in (1, 2):
         world.nodes[0].links.sent(NodeIndex(peer), world.time.now, 65 << 20)
@@ -141,14 +141,14 @@ def test_a_target_on_replicas_that_take_no_more_bytes_is_degraded() -> None:
     assert (put["ok"], put["degraded"], put["acks"]) == (True, True, 1)
 
 
-def test_more_than_n_can_never_be_met() -> None:
+def test_quorum_larger_than_n_is_rejected() -> None:
     world = World(3)
     refused = world.ask(0, "put", key=b"k", value=b"v", w=4)
     assert (code(refused), refused["error"]["alive"]) == (("no_quorum", True), 3)
 
 
 @pytest.mark.parametrize("level", ["one", "quorum", "all", "local_one", "local_quorum", "each_quorum"])
-def test_every_level_is_a_demand(level: str) -> None:
+def test_every_consistency_level_is_a_strict_quorum(level: str) -> None:
     world = World(3)
     assert world.ask(0, "put", key=b"k", value=b"v", cl=level)["ok"]
     world.time.run(1)
@@ -158,14 +158,14 @@ def test_every_level_is_a_demand(level: str) -> None:
     assert world.ask(0, "get", key=b"k", cl=level)["ok"] is (level != "all")
 
 
-def test_an_unknown_level_and_a_level_beside_numbers_are_refused() -> None:
+def test_unknown_level_and_level_combined_with_numbers_are_rejected() -> None:
     world = World(3)
     assert code(world.ask(0, "get", key=b"k", cl="two")) == ("bad_request", True)
     assert code(world.ask(0, "get", key=b"k", cl="one", r=1)) == ("bad_request", True)
     assert code(world.ask(0, "scan", cl="two")) == ("bad_request", True)
 
 
-def test_availability_quorum_makes_the_defaults_demands() -> None:
+def test_availability_quorum_makes_the_default_quorums_strict() -> None:
     world = World(3, availability="quorum")
     assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
     world.crash(1)
@@ -175,7 +175,7 @@ def test_availability_quorum_makes_the_defaults_demands() -> None:
     assert world.ask(0, "get", key=b"k", r=1)["values"] == [b"v"]
 
 
-def test_silent_replicas_degrade_targets_after_the_silence_and_not_again() -> None:
+def test_only_the_first_best_effort_request_waits_for_silent_replicas() -> None:
     world = World(3)
     world.network.silence(0, 1, 2)
     before = world.time.now
@@ -188,7 +188,7 @@ def test_silent_replicas_degrade_targets_after_the_silence_and_not_again() -> No
     assert world.time.now - before < 0.02
 
 
-def test_a_silent_replica_stays_silent_until_it_is_heard() -> None:
+def test_replica_is_considered_silent_until_it_responds() -> None:
     world = World(3)
     world.network.silence(0, 1, 2)
     assert world.ask(0, "put", key=b"k", value=b"v", deadline_ms=1000)["degraded"]
@@ -202,7 +202,7 @@ def test_a_silent_replica_stays_silent_until_it_is_heard() -> None:
     assert "degraded" not in world.ask(0, "put", key=b"k", value=b"y")
 
 
-def test_a_silent_replica_that_hears_again_is_found_without_any_request() -> None:
+def test_recovery_of_a_silent_replica_is_detected_without_requests() -> None:
     world = World(3)
     world.network.silence(0, 1)
     world.ask(0, "put", key=b"k", value=b"v", deadline_ms=1000)
@@ -222,7 +222,7 @@ def test_an_idle_cluster_has_no_silent_node() -> None:
 
 
 @pytest.mark.parametrize(("op", "demand"), [("put", {"w": 2}), ("get", {"r": 2}), ("scan", {"r": 2})])
-def test_a_demand_on_silent_replicas_times_out_with_its_cause(op: str, demand: dict[str, Any]) -> None:
+def test_strict_quorum_on_silent_replicas_times_out_with_a_cause(op: str, demand: dict[str, Any]) -> None:
     world = World(3)
     world.network.silence(0, 1, 2)
     fields = {"put": {"key": b"k", "value": b"v"}, "scan": {}}.get(op, {"key": b"k"})
@@ -235,7 +235,7 @@ def test_a_demand_on_silent_replicas_times_out_with_its_cause(op: str, demand: d
     assert world.nodes[0].pending() == 0
 
 
-def test_a_lost_link_under_way_is_not_waited_for() -> None:
+def test_in_flight_requests_do_not_wait_for_a_lost_link() -> None:
     world = World(3)
     world.network.silence(0, 1, 2)
     put = world.send(0, "put", key=b"k", value=b"v")
@@ -247,7 +247,7 @@ def test_a_lost_link_under_way_is_not_waited_for() -> None:
     assert [world.replies[number].get("acks") for number in (put, get)] == [1, 1]
 
 
-def test_a_read_under_way_turns_to_another_replica_when_a_link_is_lost() -> None:
+def test_in_flight_read_switches_to_another_replica_when_a_link_is_lost() -> None:
     world = World(3)
     world.ask(1, "put", key=b"k", value=b"v", w=3)
     asked: list[int] = []
@@ -264,7 +264,7 @@ def test_a_read_under_way_turns_to_another_replica_when_a_link_is_lost() -> None
     assert (world.replies[get]["values"], asked) == ([b"v"], [first, second])
 
 
-def test_a_slow_replica_is_joined_by_the_next_one() -> None:
+def test_read_from_a_slow_replica_is_hedged() -> None:
     for slow in (1, 2):
         world = World(3)
         world.ask(1, "put", key=b"k", value=b"v", w=3)
@@ -275,7 +275,7 @@ def test_a_slow_replica_is_joined_by_the_next_one() -> None:
             assert world.time.now - before < 0.07
 
 
-def test_hedging_follows_each_replicas_own_pace() -> None:
+def test_hedge_delay_follows_the_latency_of_each_replica() -> None:
     world = World(3)
     world.network.slow = {(0, 1): 0.2}
     for _ in range(100):
@@ -298,7 +298,7 @@ def test_a_late_ack_and_a_late_answer_change_nothing() -> None:
 
 
 @pytest.mark.parametrize("outcome", ["answered", "failed"])
-def test_a_read_that_was_replied_to_is_forgotten_within_a_second(outcome: str) -> None:
+def test_completed_read_is_released_within_a_second(outcome: str) -> None:
     world = World(3)
     world.network.slow = {(1, 0): 100.0} if outcome == "answered" else {(1, 0): 100.0, (2, 0): 100.0}
     deadline_ms = 600_000 if outcome == "answered" else 1000
@@ -312,7 +312,7 @@ def test_a_read_that_was_replied_to_is_forgotten_within_a_second(outcome: str) -
     assert world.nodes[0].links.states(world.time.now)[NodeIndex(1)] == "silent"
 
 
-def test_an_ack_behind_its_deadline_changes_nothing() -> None:
+def test_ack_after_the_deadline_changes_nothing() -> None:
     world = World(3)
     world.network.slow = {(1, 0): 3.0, (2, 0): 3.0}
     put = world.send(0, "put", key=b"k", value=b"v", w=2, deadline_ms=1000)
@@ -322,7 +322,7 @@ def test_an_ack_behind_its_deadline_changes_nothing() -> None:
     assert max(world.replied_at.values()) < 1.0
 
 
-def test_explain_tells_each_gets_own_way() -> None:
+def test_explain_describes_each_get_separately() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     ids = world.send_together(0, [{"op": "get", "key": key, "explain": True} for key in (b"k", b"other")])
@@ -341,7 +341,7 @@ def test_explain_tells_each_gets_own_way() -> None:
     ("put", {"pw": 2}, "quorum"), ("get", {}, "eventual"), ("get", {"r": 3}, "eventual"),
     ("get", {"pr": 1}, "eventual"), ("get", {"pr": 2}, "quorum"),
 ])  # fmt: skip
-def test_a_receipt_says_what_the_reply_is_worth(op: str, demand: dict[str, Any], guarantee: str) -> None:
+def test_receipt_reports_the_guarantee_of_the_reply(op: str, demand: dict[str, Any], guarantee: str) -> None:
     world = World(3)
     fields = {"key": b"k", "value": b"v"} if op == "put" else {"key": b"k"}
     receipt = world.ask(1, op, **fields, **demand, receipt=True)["receipt"]
@@ -351,7 +351,7 @@ def test_a_receipt_says_what_the_reply_is_worth(op: str, demand: dict[str, Any],
     assert "receipt" not in world.ask(1, op, **fields)
 
 
-def test_a_small_demand_is_degraded_only_on_a_side_that_could_not_have_met_the_targets() -> None:
+def test_small_strict_quorum_is_degraded_only_if_the_default_quorum_is_unreachable() -> None:
     world = World(3)
     assert "degraded" not in world.ask(0, "put", key=b"k", value=b"v", w=1)
     assert "degraded" not in world.ask(0, "get", key=b"k", r=1)

@@ -1,4 +1,4 @@
-"""Raft by itself: elections, replication and reads under loss, cuts and power cuts."""
+"""Raft in isolation: elections, replication and reads under message loss, network partitions and power failures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_the_first_member_leads_a_new_group_and_entries_reach_all() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_one_history_whatever_fails(seed: int) -> None:
+def test_all_replicas_apply_one_history_under_random_faults(seed: int) -> None:
     world = RaftWorld(3 + 2 * (seed % 2), seed=seed, loss=0.05 * (seed % 3))
     rng, count = world.rng, len(world.disks)
     acknowledged: list[tuple[int, bytes]] = []
@@ -31,7 +31,7 @@ def test_one_history_whatever_fails(seed: int) -> None:
         chance = rng.random()
         node = rng.randrange(count)
         if chance < 0.03:
-            # Right behind something new, a power cut takes one, some or all.
+            # Right after a proposal, one, several or all nodes lose power.
             for each in range(count):
                 if each not in world.down and (each == node or rng.random() < 0.5):
                     world.crash(each)

@@ -1,4 +1,4 @@
-"""Bugs that other Raft implementations had, and the faults that showed them."""
+"""Tests for bugs that other Raft implementations had, with the faults that exposed them."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def isolate(world: RaftWorld, node: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_power_cuts_during_elections_give_no_term_two_leaders(seed: int) -> None:
-    """PySyncObj #84: a vote that was not durable when it was given. The world judges every step."""
+def test_power_failures_during_elections_give_no_term_two_leaders(seed: int) -> None:
+    """PySyncObj #84: a vote was sent before it was durable. The simulator checks the invariants after every step."""
     world = RaftWorld(3, seed=seed)
     for _ in range(8):
-        # One voter decides between two that do not hear each other, and forgets what it had not synced.
+        # One voter decides between two candidates that cannot reach each other, and then loses its unsynced data.
         voter = world.rng.randrange(3)
         world.cut = {frozenset(node for node in range(3) if node != voter)}
         world.time.run(8, until=has_more_leaders_than(world, len(world.leaders)))
@@ -47,13 +47,13 @@ def test_power_cuts_during_elections_give_no_term_two_leaders(seed: int) -> None
 
 
 def assert_no_read_was_stale(world: RaftWorld) -> None:
-    """A read's token is how many entries somebody had applied when it was asked for."""
+    """Check each read against its token, which is the highest applied index at the time of the request."""
     assert [(node, token, seen) for node, token, seen in world.read if seen < token] == []
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_reads_right_after_an_election_see_all_that_was_committed(seed: int) -> None:
-    """etcd #7331: ReadIndex before the new leader had committed an entry of its own term."""
+def test_reads_right_after_an_election_see_all_committed_entries(seed: int) -> None:
+    """etcd #7331: a new leader served ReadIndex before it had committed an entry of its own term."""
     world = RaftWorld(3, seed=seed)
     for _ in range(6):
         leader = world.wait_for_leader()
@@ -75,8 +75,8 @@ def test_reads_right_after_an_election_see_all_that_was_committed(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_late_and_doubled_answers_confirm_no_read(seed: int) -> None:
-    """etcd #20418: answers to earlier heartbeats were taken for the confirmation of a later read."""
+def test_late_and_duplicate_heartbeat_responses_confirm_no_read(seed: int) -> None:
+    """etcd #20418: responses to earlier heartbeats were accepted as the confirmation of a later read."""
     world = RaftWorld(3, seed=seed)
     world.doubled = 0.5
     for _ in range(4):
@@ -96,14 +96,14 @@ def test_late_and_doubled_answers_confirm_no_read(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_nodes_at_different_terms_elect_a_leader_within_three_timeouts(seed: int) -> None:
-    """etcd #8243, #8501: with PreVote, the complete log got no vote at its lower term, nor did the higher term."""
+    """etcd #8243, #8501: with pre-vote, neither the node with the full log nor the one with the higher term won."""
     world = RaftWorld(3, seed=seed)
     leader = world.wait_for_leader()
     behind = (leader + 1) % 3
     isolate(world, behind)
     world.propose(leader, b"x")
     world.time.run(1)
-    # The one that lacks the entry has the highest term; the leader goes at the heal.
+    # The node that lacks the entry has the highest term. The leader crashes when the network heals.
     world.engines[behind].raft_log.save_hard_state(GROUP, HardState(40 + seed, 0))
     world.engines[behind].commit()
     world.crash(behind)
@@ -114,8 +114,8 @@ def test_nodes_at_different_terms_elect_a_leader_within_three_timeouts(seed: int
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_kills_in_the_middle_of_commits_apply_no_entry_twice_and_none_never(seed: int) -> None:
-    """etcd #13766: an applied index that was not written together with the data."""
+def test_kills_during_commits_apply_every_entry_exactly_once(seed: int) -> None:
+    """etcd #13766: the applied index was not written atomically with the data."""
     times, names = count(1), ["n1", "n2", "n3"]
     faults = [
         fault

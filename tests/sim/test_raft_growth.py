@@ -10,7 +10,7 @@ from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish,
 @pytest.mark.parametrize(("nodes", "waits"), [(3, True), (4, False)])
 def test_a_group_with_a_member_down_keeps_taking_writes_when_a_node_joins(nodes, waits):
     world = cluster("cp", nodes, replicas=5, grows=True)
-    # The first change of a cluster needs all members.
+    # The first topology change needs all members.
     world.change_members("admin.weigh", {"name": "n1", "weight": 1.001})
     wait_for(world, lambda: not world.open_orders)
     world.kill("n3")

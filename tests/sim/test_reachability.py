@@ -33,9 +33,7 @@ def test_a_restarted_node_is_not_ready_until_its_peers_reach_it(monkeypatch, mod
 
 
 @pytest.mark.parametrize(("peers", "becomes_ready"), [(["n1"], True), (["n1", "n2"], False)])
-def test_a_peer_that_cannot_connect_holds_a_node_back_for_a_minute_if_another_one_can(
-    monkeypatch, peers, becomes_ready
-):
+def test_peer_that_cannot_connect_delays_readiness_by_a_minute_if_another_peer_can(monkeypatch, peers, becomes_ready):
     world = cluster("ap")
     misdirect(monkeypatch, world, peers, "n3")
     restart(world, "n3")
@@ -57,7 +55,7 @@ def test_a_node_whose_own_links_come_up_late_is_not_ready_until_its_peers_reach_
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("absent", [["n1"], ["n1", "n2"]])
 @pytest.mark.parametrize("is_partitioned", [False, True])
-def test_members_that_are_away_do_not_make_a_node_unready(mode, absent, is_partitioned):
+def test_unavailable_members_do_not_make_a_node_unready(mode, absent, is_partitioned):
     world = cluster(mode)
     for name in absent:
         if is_partitioned:

@@ -1,4 +1,4 @@
-"""``explain`` shows what each asked replica looked into: memtable, filters, tables, block cache."""
+"""``explain`` shows what each queried replica consulted: the memtable, Bloom filters, tables and the block cache."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.sim.flushed import KEYS, flushed
 
 
 def paths(client: SimClient, key: bytes, r: int = 1) -> list[Mapping[str, Any]]:
-    """Return what the replicas that answered say of a get from ``r`` of them."""
+    """Run a get with read quorum ``r``, and return the explanation of each replica that responded."""
     explained = client.get(key, explain=True, r=r).explain
     assert explained is not None
     replicas = cast("Sequence[Mapping[str, Any]]", explained["replicas"])
@@ -30,7 +30,7 @@ def test_a_key_in_a_table_is_read_from_the_disk_once_and_then_from_the_cache() -
                 assert read["cached"] is cached
 
 
-def test_a_key_that_was_just_written_is_in_the_memtable_and_no_filter_is_asked() -> None:
+def test_recently_written_key_is_read_from_the_memtable_without_bloom_filters() -> None:
     world = flushed(1)
     with world.client("n1") as client:
         client.put(KEYS[0], b"new")
@@ -38,7 +38,7 @@ def test_a_key_that_was_just_written_is_in_the_memtable_and_no_filter_is_asked()
         assert (replica["memtable"], replica["blooms"], replica["sstables"]) == ("hit", [], [])
 
 
-def test_a_key_that_nobody_wrote_is_ruled_out_by_filters() -> None:
+def test_absent_key_is_excluded_by_bloom_filters() -> None:
     world = flushed(1)
     with world.client("n1") as client:
         ruled_out = 0

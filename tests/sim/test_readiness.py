@@ -1,4 +1,4 @@
-"""Who replaces nodes one by one waits until each is ready: nothing may be lost by that."""
+"""A rolling replacement of nodes loses no data if the operator waits until each node is ready."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvbus.sim.world import World
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
-def test_directories_emptied_in_turn_lose_nothing_where_each_node_is_waited_for(mode: str) -> None:
+def test_emptying_directories_in_turn_loses_nothing_if_readiness_is_awaited(mode: str) -> None:
     world = World(3, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=4)
     world.settle()
     world.timeline.run(5)

@@ -1,4 +1,4 @@
-"""Moves come to their end, and take all along, while what moves is written all the time."""
+"""A rebalance finishes and transfers all data while the moving partitions are written continuously."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def join_under_writes(mode: str, nodes: int) -> None:
     world.join(added)
     for turn in count():
         fresh = {b"%d" % ((8 * turn + number) % 300): b"%d" % turn for number in range(8)}
-        # An only copy takes no write for a moment.
+        # A sole replica briefly rejects writes during its takeover.
         for key, reply in zip(fresh, client.put_many(fresh), strict=True):
             if isinstance(reply, Exception):
                 values.pop(key, None)
@@ -52,17 +52,17 @@ def join_under_writes(mode: str, nodes: int) -> None:
 
 
 @pytest.mark.parametrize(("mode", "nodes"), [("ap", 1), ("ap", 3), ("cp", 1), ("cp", 3)])
-def test_a_node_takes_over_what_is_written_faster_than_it_is_copied(mode: str, nodes: int) -> None:
+def test_rebalance_finishes_when_writes_outpace_the_copy(mode: str, nodes: int) -> None:
     join_under_writes(mode, nodes)
 
 
-def test_copies_are_compared_where_the_giver_has_lost_its_list_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replicas_are_compared_if_the_source_has_lost_its_list_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree_changes, "_MOST_LISTED_KEYS", 2)
     join_under_writes("ap", 1)
 
 
 @pytest.mark.parametrize("by_snapshot", [True, False])
-def test_a_cp_taker_asks_again_for_what_its_full_disk_took_back(
+def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
 ) -> None:
     monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1 if by_snapshot else 1000)

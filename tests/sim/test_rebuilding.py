@@ -93,7 +93,7 @@ def test_a_keyspace_added_by_command_survives_the_replacement_of_every_disk(firs
 
 
 def miss_the_keyspace(world, added):
-    """Add and write a keyspace while n2 is partitioned away, then empty n1 and let it reach only n2."""
+    """Add and write a keyspace while n2 is isolated. Then empty n1 and let it reach only n2."""
     add_keyspace(world, "ap" if "ap" in world.processes["n1"].node.modes else "cp", "earlier")
     world.partition("n2 | n1,n3")
     add_keyspace(world, added)

@@ -14,7 +14,7 @@ def stored(process):
     return list(process.engine.scan(b"", b"\xff" * 8))
 
 
-def test_a_refused_tombstone_purge_leaves_the_merkle_tree_unchanged():
+def test_rejected_tombstone_purge_leaves_the_merkle_tree_unchanged():
     world = World(3, seed=1, partitions=1, tombstone_grace_seconds=4.0, repair_seconds=1.0)
     world.settle()
     client, full = world.client("n2"), world.processes["n1"]

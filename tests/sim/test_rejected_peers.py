@@ -1,4 +1,4 @@
-"""A node that no other one takes in acknowledges nothing: nobody would ever get what it stores."""
+"""A node that no peer has accepted acknowledges no writes, because they might never reach another replica."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvbus.sim.disk import MemoryDisk
 from tests.sim.flushed import flushed
 
 
-def test_a_new_directory_serves_nobody_before_another_node_has_taken_it_in_and_then_even_alone() -> None:
+def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_directory() -> None:
     world = flushed(3)
     for name in world.names:
         world.stop(name)
@@ -18,7 +18,7 @@ def test_a_new_directory_serves_nobody_before_another_node_has_taken_it_in_and_t
     for disk in (world.processes["n1"].disk, own):
         world.processes["n1"].disk = disk
         world.start("n1")
-        world.timeline.run(3.0)  # it waits two seconds for the others
+        world.timeline.run(3.0)  # The node waits two seconds for its peers.
         with world.client("n1", deadline_ms=500) as client:
             if disk is own:
                 assert client.put(b"k", b"v").degraded

@@ -1,4 +1,4 @@
-"""A node releases what it kept for a peer or a Raft group when that peer or group disappears."""
+"""A node releases its state for a peer or a Raft group when that peer or group disappears."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_hints_for_a_removed_node_are_discarded():
     assert mode.status()["pending_hints"] == 0
 
 
-def test_a_target_forgets_a_copied_partition_that_it_no_longer_is_to_own():
+def test_target_forgets_a_copied_partition_that_it_will_no_longer_own():
     world = cluster("ap")
     (_, _, source), target = roles(world)
     leave(world, source)

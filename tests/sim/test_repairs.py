@@ -1,4 +1,4 @@
-"""A node whose copy of a key is damaged speaks for the key again when it knows all that the others know, not before."""
+"""A corrupt AP replica serves a key again only after it has merged the versions of all other replicas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KEY, OTHER = KEYS[0], KEYS[1]
 
 
 def world_of_a_missed_version() -> World:
-    """Return a world where ``n3`` has missed the version ``missed``, and the copies of ``n1`` are damaged."""
+    """Return a cluster in which ``n3`` lacks the version ``missed`` and the tables of ``n1`` are corrupt."""
     world = flushed(3)
     world.partition("n1,n2 | n3")
     with world.client("n1") as client:
@@ -33,7 +33,7 @@ def values_at(world: World, name: str, r: int, key: bytes = KEY) -> list[bytes]:
 
 
 def own_values(world: World, name: str, key: bytes = KEY) -> list[bytes]:
-    """Return what ``name`` knows by itself: all others are down."""
+    """Return the values that ``name`` serves while all other nodes are down."""
     others = [other for other in world.names if other != name]
     for other in others:
         world.kill(other)
@@ -50,7 +50,7 @@ def repaired(world: World) -> list[int]:
 
 
 @pytest.mark.parametrize("delete", [False, True])
-def test_a_write_at_the_damaged_copy_hides_nothing_that_one_other_node_alone_knows(delete: bool) -> None:
+def test_write_at_a_corrupt_replica_hides_no_version_held_by_only_one_peer(delete: bool) -> None:
     world = world_of_a_missed_version()
     with world.client("n1") as client:
         written = client.delete(KEY, ctx=b"", w=2) if delete else client.put(KEY, b"blind", ctx=b"", w=2)
@@ -62,7 +62,7 @@ def test_a_write_at_the_damaged_copy_hides_nothing_that_one_other_node_alone_kno
     assert repaired(world) == [1, 0, 0]
 
 
-def test_a_write_that_comes_from_a_node_that_missed_a_version_does_not_stand_in_for_the_damaged_copy() -> None:
+def test_write_from_a_stale_node_does_not_repair_a_corrupt_replica() -> None:
     world = world_of_a_missed_version()
     world.cut([("n2", "n1"), ("n1", "n2")])
     world.timeline.run(2.0)
@@ -83,7 +83,7 @@ def test_a_write_that_comes_from_a_node_that_missed_a_version_does_not_stand_in_
     assert own_values(world, "n1") == [b"late", b"later", b"missed"]
 
 
-def test_a_read_has_the_damaged_copy_repaired() -> None:
+def test_read_triggers_the_repair_of_a_corrupt_replica() -> None:
     world = world_of_a_missed_version()
     assert values_at(world, "n1", 2) == [b"missed"]
     world.timeline.run(1.0)
@@ -91,7 +91,7 @@ def test_a_read_has_the_damaged_copy_repaired() -> None:
     assert own_values(world, "n1") == [b"missed"]
 
 
-def test_a_read_of_many_keys_has_them_repaired_one_after_the_other() -> None:
+def test_batch_read_triggers_the_repair_of_every_corrupt_key() -> None:
     world = flushed(3)
     damage(world, "n1", 0.2)
     with world.client("n1") as client:
@@ -100,7 +100,7 @@ def test_a_read_of_many_keys_has_them_repaired_one_after_the_other() -> None:
     assert repaired(world) == [len(KEYS), 0, 0]
 
 
-def test_a_damaged_copy_is_not_repaired_while_another_replica_does_not_answer() -> None:
+def test_corrupt_replica_is_not_repaired_while_another_replica_is_down() -> None:
     world = world_of_a_missed_version()
     world.kill("n2")
     world.timeline.run(2.0)
@@ -120,7 +120,7 @@ def test_a_damaged_copy_is_not_repaired_while_another_replica_does_not_answer() 
         assert values_at(world, name, 3) == [b"blind", b"missed"]
 
 
-def test_alone_with_its_damaged_copy_a_node_refuses_a_write_and_says_whom_it_misses() -> None:
+def test_lone_corrupt_replica_rejects_a_write_and_names_the_missing_nodes() -> None:
     world = world_of_a_missed_version()
     for name in ("n2", "n3"):
         world.kill(name)
@@ -132,7 +132,7 @@ def test_alone_with_its_damaged_copy_a_node_refuses_a_write_and_says_whom_it_mis
         assert client.put(b"elsewhere", b"1").degraded
 
 
-def test_where_all_copies_are_damaged_a_key_can_be_written_anew() -> None:
+def test_key_can_be_overwritten_if_all_replicas_are_corrupt() -> None:
     world = flushed(3)
     for name in world.names:
         damage(world, name, 0.2)
@@ -147,7 +147,7 @@ def test_where_all_copies_are_damaged_a_key_can_be_written_anew() -> None:
 
 
 @pytest.mark.usefixtures("no_anti_entropy")
-def test_two_damaged_copies_are_not_repaired_by_reads() -> None:
+def test_two_corrupt_replicas_are_not_repaired_by_reads() -> None:
     world = world_of_a_missed_version()
     damage(world, "n2", 0.2)
     for name in world.names:
@@ -157,7 +157,7 @@ def test_two_damaged_copies_are_not_repaired_by_reads() -> None:
     assert repaired(world) == [0, 0, 0]
 
 
-def test_no_dot_comes_twice_after_a_repair_that_brought_back_less() -> None:
+def test_no_dot_is_reused_after_a_repair_that_lost_a_version() -> None:
     world = flushed(3)
     with world.client("n1") as client:
         client.put(KEY, b"known", ctx=client.get(KEY).ctx)
@@ -181,7 +181,7 @@ def test_no_dot_comes_twice_after_a_repair_that_brought_back_less() -> None:
     assert new_dot[0] not in [actor for actor, _, _ in seen], "a new one was begun"
 
 
-def test_of_a_batch_only_the_damaged_keys_wait_and_each_is_answered() -> None:
+def test_batch_write_succeeds_for_corrupt_and_intact_keys() -> None:
     world = flushed(3, random_bytes=1000)
     damage(world, "n1", 0.2)
     with world.client("n1") as client:
@@ -192,7 +192,7 @@ def test_of_a_batch_only_the_damaged_keys_wait_and_each_is_answered() -> None:
         ] * len(KEYS)
 
 
-def test_explain_names_the_damaged_copy() -> None:
+def test_explain_names_the_corrupt_replica() -> None:
     world = world_of_a_missed_version()
     with world.client("n1") as client:
         explained = client.get(KEY, r=2, explain=True).explain
@@ -202,7 +202,7 @@ def test_explain_names_the_damaged_copy() -> None:
     assert states == {"n1": "damaged", "n2": "answered", "n3": "answered"}
 
 
-def test_a_version_that_a_full_disk_did_not_take_is_not_numbered_again_after_a_clean_restart() -> None:
+def test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart() -> None:
     world = World(3, seed=1, partitions=4)
     world.settle()
     disk = world.processes["n1"].disk

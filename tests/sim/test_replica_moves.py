@@ -1,4 +1,4 @@
-"""What a joining node costs the others: its share, once."""
+"""The cost of a join. The existing nodes send the new node's share of the data once."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KEYS = 1200
 
 
 def with_keys(seed: int) -> World:
-    """Return a world of three nodes with keys that all have."""
+    """Return a cluster of three nodes that all store the same keys."""
     world = World(3, seed=seed, partitions=16)
     world.settle()
     client = world.open_plain_client("n1")
@@ -27,7 +27,7 @@ def with_keys(seed: int) -> World:
 
 
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_a_partition_may_come_back_while_its_last_copy_is_removed(seed: int) -> None:
+def test_partition_can_move_back_while_its_old_replica_is_being_removed(seed: int) -> None:
     world = with_keys(seed)
     world.join("n4")
     world.timeline.run(60, until=lambda: len(world.members()) == 4 and not world.is_moving())

@@ -1,4 +1,4 @@
-"""What a scan's receipt is worth: a page crosses runs of partitions with other replicas, and tells the weakest."""
+"""Scan receipts. A page spans runs of partitions with different replicas, and its receipt reports the weakest run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOST = (2, 3)
 
 
 def filled_world(**keyspace: Any) -> World:
-    """Return five nodes with keys in every partition."""
+    """Return a cluster of five nodes with keys in every partition."""
     world = World(5, **keyspace)
     assert world.ask(0, "mput", keys=KEYS, values=KEYS, w=3)["errors"] == []
     keys_in = Counter(partition_of(key_hash("default", key), world.topology.shift) for key in KEYS)
@@ -28,9 +28,9 @@ def names(nodes: Sequence[int]) -> list[str]:
 
 
 def damaged_world(**keyspace: Any) -> tuple[World, Sequence[Sequence[int]]]:
-    """Return a world without two of its nodes, and the replicas of each partition that are left.
+    """Return a cluster in which two nodes are down, and the remaining replicas of each partition.
 
-    The first partition and the last one still have two; some between them have one.
+    The first and the last partition still have two replicas. Some partitions between them have only one.
     """
     world = filled_world(**keyspace)
     for node in LOST:
@@ -42,20 +42,20 @@ def damaged_world(**keyspace: Any) -> tuple[World, Sequence[Sequence[int]]]:
 
 
 def world_of_one_loss() -> World:
-    """Return a world without one of its nodes: every partition has two replicas or three."""
+    """Return a cluster in which one node is down, so that every partition has two or three replicas."""
     world = filled_world()
     world.crash(LOST[0])
     return world
 
 
 def scan(world: World, **fields: Any) -> Reply:
-    """Scan through a node that is up, with a receipt."""
+    """Scan through a running node and request a receipt."""
     reply = world.ask(1, "scan", receipt=True, **fields)
     assert reply["ok"], reply
     return reply
 
 
-def test_a_page_over_many_runs_tells_the_weakest_of_them_wherever_it_lies() -> None:
+def test_page_over_many_runs_reports_the_weakest_run() -> None:
     world, left = damaged_world()
     reply = scan(world)
     assert len(reply["keys"]) == len(KEYS)
@@ -66,14 +66,14 @@ def test_a_page_over_many_runs_tells_the_weakest_of_them_wherever_it_lies() -> N
     assert {name: receipt[name] for name in fixed} == fixed
 
 
-def test_a_page_that_ends_before_the_weak_runs_is_worth_more() -> None:
+def test_page_that_ends_before_the_weak_runs_is_not_degraded() -> None:
     world, left = damaged_world()
     reply = scan(world, limit=1)
     assert "degraded" not in reply
     assert (reply["receipt"]["acks"], reply["receipt"]["replicas"]) == (2, names(left[0]))
 
 
-def test_the_page_behind_the_weak_runs_is_worth_more_again() -> None:
+def test_page_that_starts_after_the_weak_runs_is_not_degraded() -> None:
     world, left = damaged_world()
     weakest_last = max(partition for partition, nodes in enumerate(left) if len(nodes) == 1)
     reply = scan(world, cursor=(weakest_last + 1).to_bytes(2))
@@ -82,20 +82,20 @@ def test_the_page_behind_the_weak_runs_is_worth_more_again() -> None:
     assert reply["receipt"]["acks"] == len(reply["receipt"]["replicas"]) == 2
 
 
-def test_where_runs_miss_their_target_by_one_and_by_two_the_smallest_count_is_told() -> None:
+def test_page_with_several_degraded_runs_reports_the_lowest_ack_count() -> None:
     world, _ = damaged_world(r=3)
     reply = scan(world)
     assert (reply["degraded"], reply["acks"], reply["receipt"]["acks"]) == (True, 1, 1)
 
 
-def test_primaries_that_overlap_with_every_write_are_worth_a_quorum_on_every_run() -> None:
+def test_scan_has_the_quorum_guarantee_only_if_primaries_overlap_every_write() -> None:
     world = filled_world()
     assert scan(world, pr=2)["receipt"]["guarantee"] == "quorum"
     assert scan(world, pr=1)["receipt"]["guarantee"] == "eventual"
     assert scan(world, r=3)["receipt"]["guarantee"] == "eventual"
 
 
-def test_a_demand_that_one_run_cannot_meet_refuses_the_page_and_a_lower_one_is_served() -> None:
+def test_page_is_rejected_if_one_run_cannot_meet_the_strict_quorum() -> None:
     world = world_of_one_loss()
     refused = world.ask(1, "scan", receipt=True, r=3)["error"]
     assert (refused["code"], refused["definite"], refused["required"], refused["alive"]) == ("no_quorum", True, 3, 2)

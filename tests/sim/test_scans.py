@@ -1,4 +1,4 @@
-"""Scans through whole nodes: partition by partition, in key order, page by page."""
+"""AP scans on complete nodes. Results are paged and ordered by partition and then by key."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def test_pages_hold_every_key_once_in_partition_and_key_order(nodes: int, limit:
 
 
 @pytest.mark.parametrize("limit", [3, 1000])
-def test_values_come_when_asked_for(limit: int) -> None:
+def test_values_are_returned_on_request(limit: int) -> None:
     world, keys = filled(5, 40)
     found = pages(world, 1, limit=limit, with_values=True)
     assert [value for page in found for value in page["values"]] == [[key] for key in in_order(world, keys)]
 
 
-def test_a_page_tells_how_long_its_values_live_on_where_one_expires() -> None:
+def test_page_reports_remaining_ttls_on_request_if_a_value_expires() -> None:
     world = World()
     world.ask(0, "put", key=b"ever", value=b"v")
     assert "ttls_ms" not in world.ask(1, "scan", with_values=True, with_ttl=True)
@@ -92,7 +92,7 @@ def test_deleted_keys_are_not_listed() -> None:
     assert [key for page in found for key in page["keys"]] == in_order(world, keys[1::2])
 
 
-def test_thousands_of_deleted_keys_are_passed_over_in_one_page() -> None:
+def test_thousands_of_deleted_keys_are_skipped_in_one_page() -> None:
     world = World(3)
     keys = [b"%d" % number for number in range(3000)]
     for start in range(0, 3000, 1000):
@@ -111,7 +111,7 @@ def test_thousands_of_deleted_keys_are_passed_over_in_one_page() -> None:
 
 
 def deleted(count: int, *kept: bytes, **settings: Any) -> World:
-    """Return a world that holds ``count`` deleted keys, and some that are not."""
+    """Return a cluster that holds ``count`` tombstones and the live keys ``kept``."""
     world = World(3, **settings)
     records = {b"%d" % number: version(None) for number in range(count)}
     for node in range(3):
@@ -120,7 +120,7 @@ def deleted(count: int, *kept: bytes, **settings: Any) -> World:
 
 
 @pytest.mark.parametrize("scans", [1, 10])
-def test_what_comes_during_a_scan_of_deleted_keys_is_served_before_its_end(scans: int) -> None:
+def test_long_scan_of_tombstones_does_not_block_other_requests(scans: int) -> None:
     world = deleted(10_000, b"kept")
     world.time.run(1)
     began = world.time.now
@@ -135,7 +135,7 @@ def test_what_comes_during_a_scan_of_deleted_keys_is_served_before_its_end(scans
     assert world.nodes[0].pending() == 0
 
 
-def test_a_scan_of_few_keys_is_answered_in_the_tick_it_came_in() -> None:
+def test_scan_of_few_keys_is_answered_in_the_same_tick() -> None:
     world = deleted(500)
     scan = world.send(0, "scan", r=1)
     world.time.run(0.0001)
@@ -143,7 +143,7 @@ def test_a_scan_of_few_keys_is_answered_in_the_tick_it_came_in() -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_scans_that_wait_for_their_turn_end_with_their_deadline_or_a_lost_link(lost: bool) -> None:
+def test_queued_scans_fail_at_their_deadline_or_on_a_lost_link(lost: bool) -> None:
     world = deleted(20_000)
     ids = world.send_together(0, [{"op": "scan", "r": 3, "deadline_ms": 1000}] * 10)
     world.time.at(0.0001, lambda: world.network.silence(0, 1, 2))
@@ -156,7 +156,7 @@ def test_scans_that_wait_for_their_turn_end_with_their_deadline_or_a_lost_link(l
     assert world.nodes[0].pending() == 0
 
 
-def test_a_page_that_takes_too_long_ends_early_and_the_next_one_goes_on() -> None:
+def test_slow_page_ends_early_and_the_next_page_continues() -> None:
     world = deleted(3000, b"kept")
     world.network.slow = {(1, 0): 0.1, (2, 0): 0.1}
     found = pages(world, 0, limit=20, deadline_ms=1000)
@@ -166,7 +166,7 @@ def test_a_page_that_takes_too_long_ends_early_and_the_next_one_goes_on() -> Non
     assert 2 < len(found) < 10
 
 
-def test_many_partitions_are_asked_for_in_parts() -> None:
+def test_many_partitions_are_requested_in_chunks() -> None:
     world, keys = filled(3, 60, partitions=1024)
     spans: list[int] = []
 
@@ -179,7 +179,7 @@ def test_many_partitions_are_asked_for_in_parts() -> None:
     assert (len(spans), max(spans)) == (1024 // MAX_SCAN_PARTITIONS, MAX_SCAN_PARTITIONS)
 
 
-def test_a_replica_with_an_unsound_answer_is_replaced_at_once() -> None:
+def test_replica_with_a_malformed_response_is_replaced_immediately() -> None:
     world, keys = filled(3, 20)
     world.network.cut = {(1, 0): None}
 
@@ -211,7 +211,7 @@ def test_a_page_ends_where_the_reply_is_full() -> None:
     assert [key for page in found for key in page["keys"]] == in_order(world, keys)
 
 
-def test_answers_are_merged_up_to_the_shortest() -> None:
+def test_responses_are_merged_up_to_the_shortest() -> None:
     world = World(3)
     for node in range(3):
         world.network.silence(node, *(other for other in range(3) if other != node))
@@ -226,7 +226,7 @@ def test_answers_are_merged_up_to_the_shortest() -> None:
         assert [key for page in found for key in page["keys"]] == in_order(world, kept)
 
 
-def test_a_dead_node_costs_a_scan_nothing() -> None:
+def test_dead_node_does_not_degrade_a_scan() -> None:
     world, keys = filled(5, 80)
     world.crash(4)
     found = pages(world, 0, limit=30)
@@ -234,7 +234,7 @@ def test_a_dead_node_costs_a_scan_nothing() -> None:
     assert not any("degraded" in page for page in found)
 
 
-def test_an_answer_to_an_earlier_run_is_not_taken_for_a_later_one() -> None:
+def test_response_for_an_earlier_run_is_not_used_for_a_later_run() -> None:
     for step in range(10):
         world, keys = filled(5, 100, r=3)
         world.time.run(1)
@@ -243,7 +243,7 @@ def test_an_answer_to_an_earlier_run_is_not_taken_for_a_later_one() -> None:
         assert world.nodes[0].metrics.peer_protocol_errors_total == 0
 
 
-def test_a_strange_cursor_is_refused() -> None:
+def test_invalid_cursor_is_rejected() -> None:
     world = World(3)
     for cursor in (b"", b"x", b"\xff\xff"):
         refused = world.ask(0, "scan", cursor=cursor)

@@ -1,4 +1,4 @@
-"""Keys whose owners are all away: the others take copies, answer for them, and hand them home."""
+"""Sloppy quorums. While a key's owners are down, fallback nodes store and serve the key and hand it off later."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEY = b"cart"
 
 
 def five() -> tuple[World, list[int], list[int]]:
-    """Return five nodes, the owners of ``KEY``, and the others."""
+    """Return a cluster of five nodes, the owners of ``KEY``, and the other nodes."""
     world = World(5)
     owners = world.owners(KEY)
     return world, owners, [node for node in range(5) if node not in owners]
@@ -26,7 +26,7 @@ def holders(world: World) -> list[int]:
     ]
 
 
-def test_without_owners_the_others_take_copies_answer_and_hand_them_home() -> None:
+def test_fallback_nodes_store_serve_and_hand_off_keys_of_dead_owners() -> None:
     world, owners, others = five()
     for owner in owners:
         world.crash(owner)
@@ -47,7 +47,7 @@ def test_without_owners_the_others_take_copies_answer_and_hand_them_home() -> No
         assert world.ask(node, "get", key=KEY)["values"] == [b"beer"]
 
 
-def test_a_demand_is_met_by_owners_alone() -> None:
+def test_only_owners_count_towards_a_strict_quorum() -> None:
     world, owners, others = five()
     for owner in owners:
         world.crash(owner)
@@ -57,7 +57,7 @@ def test_a_demand_is_met_by_owners_alone() -> None:
     assert holders(world) == []
 
 
-def test_a_fallback_without_a_copy_never_says_absent() -> None:
+def test_fallback_node_never_reports_an_unknown_key_as_absent() -> None:
     world, owners, others = five()
     neighbours = [b"%d" % number for number in range(200)]
     with_same_owners = [key for key in neighbours if sorted(world.owners(key)) == sorted(owners)]
@@ -74,8 +74,8 @@ def test_a_fallback_without_a_copy_never_says_absent() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", range(9, 20))
-def test_what_is_written_while_it_is_handed_home_is_kept(delay_ms: int) -> None:
-    """A node that does not see the owners writes to one that does, and is gone for ever."""
+def test_write_during_hinted_handoff_is_kept(delay_ms: int) -> None:
+    """A node that cannot reach the owners writes to a node that can, and then crashes permanently."""
     world, owners, (first, second) = five()
     keys = [key for key in (b"%d" % number for number in range(3000)) if world.owners(key) == owners]
     for owner in owners:
@@ -91,7 +91,7 @@ def test_what_is_written_while_it_is_handed_home_is_kept(delay_ms: int) -> None:
     assert world.ask(owners[0], "mget", keys=keys)["values"] == [[b"new"]] * len(keys)
 
 
-def test_owners_that_are_back_have_the_copy_while_another_is_away() -> None:
+def test_returned_owner_receives_the_handoff_while_other_owners_are_down() -> None:
     world, owners, others = five()
     for owner in owners:
         world.crash(owner)
@@ -104,7 +104,7 @@ def test_owners_that_are_back_have_the_copy_while_another_is_away() -> None:
     assert world.ask(owners[1], "get", key=KEY, r=1)["values"] == [b"beer"]
 
 
-def test_copies_whose_owners_stay_away_are_not_read_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fallback_records_are_not_rescanned_while_their_owners_stay_down(monkeypatch: pytest.MonkeyPatch) -> None:
     scans, scan = list[bytes](), LsmEngine.scan
 
     def counted(self: LsmEngine, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -133,7 +133,7 @@ def test_copies_whose_owners_stay_away_are_not_read_again_and_again(monkeypatch:
     assert metrics.hint_replays_total >= 1
 
 
-def test_copies_that_change_while_an_owner_stays_away_are_seldom_sent_again() -> None:
+def test_handoff_of_changing_records_backs_off_while_an_owner_stays_down() -> None:
     world = kvbus.sim.world.World(5)
     world.settle()
     first, second, third = world.owners("default", KEY)
@@ -145,14 +145,14 @@ def test_copies_that_change_while_an_owner_stays_away_are_seldom_sent_again() ->
         for number in range(70):
             client.put(KEY, b"%d" % number)
             world.timeline.run(1)
-        # Once, and again after 1, 2, 4, ... seconds.
+        # The record is sent once, and again after 1, 2, 4, ... seconds.
         assert 2 <= world.processes[holder].metrics.hint_replays_total <= 8
         world.kill(third)
         world.timeline.run(3)
         client.put(KEY, b"missed")
     world.timeline.run(3)
     world.kill(coordinator)
-    # An owner that is back does not wait for the end of a pause.
+    # An owner that returns does not wait for the backoff to expire.
     world.start(third)
     world.timeline.run(3)
     world.kill(holder)
@@ -161,7 +161,7 @@ def test_copies_that_change_while_an_owner_stays_away_are_seldom_sent_again() ->
         assert client.get(KEY, r=1).value == b"missed"
 
 
-def test_an_old_copy_that_returns_after_hand_off_leads_to_no_dot_twice() -> None:
+def test_old_record_that_returns_after_handoff_causes_no_dot_reuse() -> None:
     world, owners, (first, second) = five()
     for owner in owners:
         world.crash(owner)

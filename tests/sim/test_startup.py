@@ -1,4 +1,4 @@
-"""Links that come up: a node that has just started must not take itself for the last one alive."""
+"""Node startup. A node whose links are not up yet must not assume that all of its peers are down."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import tests.sim.world
 from kvbus.sim.world import World
 
 
-def test_a_restarted_node_does_not_say_that_a_key_is_absent_before_it_has_links() -> None:
+def test_restarted_node_reports_no_key_as_absent_before_its_links_are_up() -> None:
     world = World(3)
     world.settle()
     world.stop("n1")
@@ -32,7 +32,7 @@ def test_a_node_that_starts_alone_serves_after_two_seconds() -> None:
         assert world.timeline.now - begun < 3
 
 
-def test_a_read_asks_a_replica_whose_link_comes_up_where_another_ones_answer_is_lost() -> None:
+def test_read_with_a_lost_response_uses_a_replica_whose_link_comes_up() -> None:
     world = tests.sim.world.World(3)
     world.ask(0, "put", key=b"k", value=b"1", w=3)
     world.network.set_link(0, 2, False)

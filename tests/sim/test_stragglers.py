@@ -1,4 +1,4 @@
-"""A replica that stored only part of a batch: what it failed leaves the batch's tally, the rest is counted."""
+"""A replica stores only part of a batch. Its acknowledgement counts only for the operations that it stored."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.sim.world import World
 
 
 class Batch:
-    """Three puts of one tick at node 0, whose replicas 1 and 2 answer only what a test lets them."""
+    """Three puts that arrive at node 0 in one tick. The test supplies the acknowledgements of replicas 1 and 2."""
 
     def __init__(self, **demand: Any) -> None:
         self.world = World(3)
@@ -26,7 +26,7 @@ class Batch:
         (self.number,) = {unpack_head(frame).batch for frame in sent if unpack_head(frame).kind == WRITE}
 
     def ack(self, node: int, *failed: int) -> None:
-        """Let ``node`` acknowledge the batch but for the operations ``failed``."""
+        """Acknowledge the batch from ``node``, except for the operations in ``failed``."""
         frame = pack_head(WRITE_ACK, space=0, batch=self.number, epoch=Epoch(1)) + ack_payload(list(failed))
 
         def fill(tick: Tick) -> None:
@@ -35,7 +35,7 @@ class Batch:
         self.world.deliver(0, fill)
 
     def outcomes(self) -> list[str]:
-        """Return for each put ``open``, ``ok``, ``degraded`` or its error's code."""
+        """Return the state of each put: ``open``, ``ok``, ``degraded`` or an error code."""
         found: list[str] = []
         for reply in (self.world.replies.get(number) for number in self.ids):
             if reply is None:
@@ -66,7 +66,7 @@ def test_an_operation_that_both_replicas_failed_is_degraded() -> None:
     assert batch.outcomes() == ["ok", "ok", "degraded"]
 
 
-def test_a_demand_that_a_failure_made_impossible_ends_at_once_for_that_operation_only() -> None:
+def test_impossible_strict_quorum_fails_immediately_for_that_operation_only() -> None:
     batch = Batch(w=3)
     batch.ack(1, 0)
     assert batch.outcomes() == ["timeout", "open", "open"]
@@ -84,7 +84,7 @@ def test_a_second_ack_of_the_same_replica_changes_nothing() -> None:
     assert batch.outcomes() == ["ok"] * 3
 
 
-def test_stragglers_end_with_a_lost_link_or_at_the_deadline() -> None:
+def test_stragglers_time_out_on_a_lost_link_or_at_the_deadline() -> None:
     for lost in (True, False):
         batch = Batch(w=2, deadline_ms=1000)
         batch.ack(1, 1)
@@ -95,7 +95,7 @@ def test_stragglers_end_with_a_lost_link_or_at_the_deadline() -> None:
         assert batch.world.nodes[0].pending() == 0
 
 
-def test_everything_failed_and_failed_twice_is_counted_once() -> None:
+def test_operation_listed_twice_as_failed_is_counted_once() -> None:
     batch = Batch()
     batch.ack(1, 0, 0, 1, 2, 2)
     assert batch.outcomes() == ["open"] * 3
@@ -103,7 +103,7 @@ def test_everything_failed_and_failed_twice_is_counted_once() -> None:
     assert batch.outcomes() == ["ok", "degraded", "degraded"]
 
 
-def test_operations_that_failed_before_this_nodes_own_disk_had_them_still_count_it() -> None:
+def test_local_write_still_counts_after_an_earlier_failure_on_a_replica() -> None:
     world = World(3)
     world.time.run(1)
     world.network.silence(0, 2)
@@ -120,7 +120,7 @@ def test_operations_that_failed_before_this_nodes_own_disk_had_them_still_count_
     assert [world.replies[request]["ok"] for request in ids] == [True, True]
 
 
-def test_what_was_durable_when_an_append_failed_is_acknowledged() -> None:
+def test_writes_that_were_durable_before_a_failed_append_are_acknowledged() -> None:
     world = World(1)
     put = world.send(0, "put", key=b"k", value=b"v")
     world.time.run(0.00015)
@@ -133,7 +133,7 @@ def test_what_was_durable_when_an_append_failed_is_acknowledged() -> None:
     assert world.replies[put]["ok"]
 
 
-def test_writes_that_were_replied_to_are_forgotten_within_a_second() -> None:
+def test_completed_writes_are_released_within_a_second() -> None:
     world = World(3)
     world.network.slow = {(1, 0): 100.0}
     for number in range(4):

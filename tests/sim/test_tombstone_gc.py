@@ -1,4 +1,4 @@
-"""Deleted and expired keys are forgotten by all nodes together, and none of them comes back."""
+"""Tombstone garbage collection. All nodes purge deleted and expired keys together, and no key is resurrected."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write_and_delete(world: World, keys: list[bytes] = KEYS) -> None:
 
 
 def stored(world: World) -> dict[str, int]:
-    """Return how many records each node that is up holds, dead ones too."""
+    """Return the number of records on each running node, including tombstones and expired records."""
     return {
         name: sum(1 for _ in process.engine.scan(b"", b"\xff" * 40))
         for name, process in world.processes.items()
@@ -37,13 +37,13 @@ def stored(world: World) -> dict[str, int]:
 
 
 def waits_for(world: World, name: str) -> list[str]:
-    """Return the members without whom ``name`` cannot collect."""
+    """Return the members that garbage collection on ``name`` is waiting for."""
     prefix = "ap_collection_waits_for_"
     return [key.removeprefix(prefix) for key in world.processes[name].node.stats() if key.startswith(prefix)]
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 5])
-def test_what_was_deleted_or_has_expired_is_gone_from_all_nodes_after_the_grace_time(nodes: int) -> None:
+def test_deleted_and_expired_keys_are_purged_everywhere_after_the_grace_period(nodes: int) -> None:
     world = started(nodes)
     write_and_delete(world)
     with world.client("n1") as client:
@@ -60,7 +60,7 @@ def test_what_was_deleted_or_has_expired_is_gone_from_all_nodes_after_the_grace_
     assert not any(waits_for(world, name) for name in world.names)
 
 
-def test_nothing_is_collected_without_one_of_the_members_and_stats_name_it() -> None:
+def test_nothing_is_collected_while_a_member_is_down_and_stats_name_it() -> None:
     world = started(5)
     write_and_delete(world)
     before = stored(world)
@@ -79,7 +79,7 @@ def test_nothing_is_collected_without_one_of_the_members_and_stats_name_it() -> 
 
 
 @pytest.mark.parametrize("lone", ["n1", "n2", "n3"])
-def test_an_old_copy_that_was_cut_off_during_delete_and_grace_does_not_bring_the_value_back(lone: str) -> None:
+def test_replica_isolated_beyond_the_grace_period_does_not_resurrect_a_value(lone: str) -> None:
     world = started()
     other = next(name for name in world.names if name != lone)
     with world.client(other) as client:
@@ -101,7 +101,7 @@ def test_an_old_copy_that_was_cut_off_during_delete_and_grace_does_not_bring_the
     assert sum(stored(world).values()) == 0
 
 
-def test_an_old_copy_at_a_fallback_that_was_cut_off_does_not_bring_the_value_back() -> None:
+def test_isolated_fallback_node_does_not_resurrect_a_value() -> None:
     world = started(5)
     first, second, third = world.owners("default", b"k")
     fallback, other = (name for name in world.names if name not in (first, second, third))
@@ -122,7 +122,7 @@ def test_an_old_copy_at_a_fallback_that_was_cut_off_does_not_bring_the_value_bac
     assert sum(stored(world).values()) == 0
 
 
-def test_collection_ends_while_copies_are_compared_all_the_time() -> None:
+def test_collection_finishes_during_continuous_anti_entropy() -> None:
     world = started(repair_seconds=0.1)
     write_and_delete(world, [b"k%05d" % number for number in range(600)])
     for number in range(70):
@@ -133,7 +133,7 @@ def test_collection_ends_while_copies_are_compared_all_the_time() -> None:
 
 
 @pytest.mark.parametrize("restart", ["never", "before the collection", "after it"])
-def test_a_version_of_a_collected_key_is_never_numbered_as_one_before(restart: str) -> None:
+def test_dots_of_a_collected_key_are_never_reused(restart: str) -> None:
     world = started()
 
     def clean_restart() -> None:
@@ -151,7 +151,7 @@ def test_a_version_of_a_collected_key_is_never_numbered_as_one_before(restart: s
         assert set(stored(world).values()) == {0}
         if restart == "after it":
             clean_restart()
-        # Somebody still has the context of the first version; so n1 hears of that, but not of the second one.
+        # A client still has the context of the first version. n1 thus learns the first dot, but not the second.
         beside.put(b"k", b"3", ctx=first)
         client.put(b"k", b"4")
         beside.delete(b"k", ctx=second)
@@ -159,7 +159,7 @@ def test_a_version_of_a_collected_key_is_never_numbered_as_one_before(restart: s
 
 
 @pytest.mark.parametrize("deleter", ["n1", "n2", "n3"])
-def test_a_write_that_was_held_up_on_its_way_for_long_does_not_come_back(deleter: str) -> None:
+def test_long_delayed_write_does_not_resurrect_a_value(deleter: str) -> None:
     world = started()
     sender, receiver = (name for name in world.names if name != deleter)
     world.rule([(sender, receiver)], BadLine(clog=True))

@@ -18,7 +18,7 @@ def epochs(world: World) -> list[int]:
 
 @pytest.mark.parametrize("asked", ["n1", "n2"])
 @pytest.mark.parametrize("is_first_change", [False, True])
-def test_the_other_members_decide_and_the_full_one_catches_up_when_it_has_room(asked, is_first_change):
+def test_topology_changes_despite_a_full_disk_and_that_member_catches_up_later(asked, is_first_change):
     world = world_of(3, 1) if is_first_change else changed_before(3, 1)
     before = world.topology.epoch
     leave_no_room(world, "n1")

@@ -1,4 +1,4 @@
-"""A power cut between the two log records of a CP delete leaves an empty record, which a flush may move to a table."""
+"""A power failure between the two log records of a CP delete leaves an empty record, which may reach a table."""
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World

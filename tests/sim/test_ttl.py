@@ -1,4 +1,4 @@
-"""Times to live: a get tells what is left, touch prolongs, modify keeps it; in both modes."""
+"""TTLs in both modes. ``get`` returns the remaining TTL, ``touch`` sets a new TTL, and ``modify`` preserves it."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(na
 
 @pytest.fixture(scope="module")
 def cluster() -> SimulatedCluster:
-    """Make a cluster with keyspaces of both modes."""
+    """Return a cluster with one keyspace of each mode."""
     return SimulatedCluster(3, KEYSPACES)
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_a_get_tells_how_long_a_value_lives_on(cluster: SimulatedCluster, keyspace: str) -> None:
+def test_get_returns_the_remaining_ttl(cluster: SimulatedCluster, keyspace: str) -> None:
     client = cluster.client(keyspace=keyspace)
     client.put(b"a", b"1", ttl_ms=10_000)
     client.put(b"b", b"2")
@@ -34,7 +34,7 @@ def test_a_get_tells_how_long_a_value_lives_on(cluster: SimulatedCluster, keyspa
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_modify_keeps_the_time_to_live_unless_it_names_another_one(cluster: SimulatedCluster, keyspace: str) -> None:
+def test_modify_keeps_the_ttl_unless_a_new_one_is_given(cluster: SimulatedCluster, keyspace: str) -> None:
     client = cluster.client(keyspace=keyspace)
     client.put(b"m", b"1", ttl_ms=10_000)
     cluster.sleep(3)
@@ -48,7 +48,7 @@ def test_modify_keeps_the_time_to_live_unless_it_names_another_one(cluster: Simu
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_touch_prolongs_what_is_there(cluster: SimulatedCluster, keyspace: str) -> None:
+def test_touch_extends_the_ttl_of_an_existing_key(cluster: SimulatedCluster, keyspace: str) -> None:
     client = cluster.client(keyspace=keyspace)
     assert not client.touch(b"t", 1000)
     assert client.get(b"t").values == []
@@ -62,7 +62,7 @@ def test_touch_prolongs_what_is_there(cluster: SimulatedCluster, keyspace: str) 
     assert not client.touch(b"t", 10_000)
 
 
-def test_touch_leaves_siblings_to_the_program(cluster: SimulatedCluster) -> None:
+def test_touch_raises_on_siblings_and_leaves_them_unchanged(cluster: SimulatedCluster) -> None:
     client = cluster.client()
     for value in (b"a", b"b"):
         client.put(b"s", value, ctx=b"")

@@ -1,4 +1,4 @@
-"""Versions through whole nodes: the classic clocks, siblings, tokens, deletes, expiry."""
+"""AP versions on complete nodes: the classic vector clock example, siblings, tokens, deletes and expiry."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_two_blind_puts_are_siblings() -> None:
     assert sorted(world.ask(2, "get", key=b"k", r=3)["values"]) == [b"a", b"b"]
 
 
-def test_overwrite_with_the_token_of_its_own_put_keeps_what_its_client_never_saw() -> None:
+def test_overwrite_with_a_put_token_keeps_versions_the_client_never_saw() -> None:
     world = World(3)
     world.ask(0, "put", key=b"k", value=b"first")
     second = world.ask(0, "put", key=b"k", value=b"second", ctx=b"")
@@ -57,7 +57,7 @@ def test_two_blind_puts_of_one_tick_are_siblings() -> None:
         assert sorted(world.ask(node, "get", key=b"k", r=1)["values"]) == [b"a", b"b"]
 
 
-def test_delete_with_a_token_removes_what_it_saw_and_leaves_a_token() -> None:
+def test_delete_with_a_token_removes_only_seen_versions_and_keeps_the_context() -> None:
     world = World(3)
     seen = world.ask(0, "put", key=b"k", value=b"seen")
     world.ask(1, "put", key=b"k", value=b"unseen", ctx=b"")
@@ -92,7 +92,7 @@ def test_value_expires_at_every_node_at_the_coordinators_time() -> None:
     assert world.ask(1, "scan")["keys"] == []
 
 
-def test_the_put_over_the_sibling_cap_is_refused_and_changes_nothing() -> None:
+def test_put_over_the_sibling_limit_is_rejected_and_changes_nothing() -> None:
     world = World(3)
     for number in range(100):
         assert world.ask(0, "put", key=b"k", value=b"%d" % number, ctx=b"")["ok"]
@@ -105,7 +105,7 @@ def test_the_put_over_the_sibling_cap_is_refused_and_changes_nothing() -> None:
     assert world.ask(0, "get", key=b"k", r=3)["values"] == [b"resolved"]
 
 
-def test_merge_refuses_no_sibling() -> None:
+def test_merge_ignores_the_sibling_limit() -> None:
     world = World(3)
     for node in range(3):
         world.network.silence(node, *(other for other in range(3) if other != node))
@@ -119,7 +119,7 @@ def test_merge_refuses_no_sibling() -> None:
         assert len(world.ask(node, "get", key=b"k", r=3)["values"]) == 180
 
 
-def test_a_refused_put_leaves_its_batch_and_the_others_go_on() -> None:
+def test_rejected_put_does_not_affect_the_rest_of_its_batch() -> None:
     world = World(3)
     for number in range(100):
         world.ask(0, "put", key=b"full", value=b"%d" % number, ctx=b"")
@@ -129,7 +129,7 @@ def test_a_refused_put_leaves_its_batch_and_the_others_go_on() -> None:
     assert world.ask(1, "mget", keys=[b"a", b"b"])["values"] == [[b"1"], [b"2"]]
 
 
-def test_a_forged_token_is_refused_and_the_node_goes_on() -> None:
+def test_forged_token_is_rejected_and_the_node_keeps_serving() -> None:
     world = World(3)
     for forged in (b"x", b"\x01" * 25, bytes(25)):
         refused = world.ask(0, "put", key=b"k", value=b"v", ctx=forged)
@@ -137,7 +137,7 @@ def test_a_forged_token_is_refused_and_the_node_goes_on() -> None:
     assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
 
 
-def test_a_batchs_tokens_serve_each_key_by_itself() -> None:
+def test_each_key_of_a_batch_has_its_own_token() -> None:
     world = World(3)
     first = world.ask(0, "mput", keys=[b"a", b"b"], values=[b"1", b"2"])
     second = world.ask(0, "mput", keys=[b"a", b"b"], values=[b"3", b"4"], ctxs=[first["ctxs"][0], b""])

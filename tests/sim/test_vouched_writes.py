@@ -1,4 +1,4 @@
-"""WRITEs that vouch for their records by a digest: taken as they are where it fits, judged where it does not."""
+"""WRITE frames with a digest. A replica stores the records unchanged if the digest matches, and merges otherwise."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def write(keys: list[bytes], records: list[bytes], digest: bytes) -> bytes:
 
 
 def world_of_keys(count: int) -> tuple[World, list[bytes], list[bytes]]:
-    """Return a world with one version of ``count`` keys on all nodes, the engine keys in order, and the records."""
+    """Return a cluster with one version of ``count`` keys on all nodes, the sorted engine keys, and their records."""
     world = World(3)
     world.ask(0, "mput", keys=[b"%d" % number for number in range(count)], values=[b"old"] * count)
     world.time.run(1)
@@ -50,7 +50,7 @@ def world_of_keys(count: int) -> tuple[World, list[bytes], list[bytes]]:
 
 @pytest.mark.parametrize("count", [1, 20])
 @pytest.mark.parametrize("damaged", DAMAGED)
-def test_a_damaged_record_is_refused_whoever_vouches_for_it(damaged: bytes, count: int) -> None:
+def test_malformed_record_is_rejected_even_with_a_matching_digest(damaged: bytes, count: int) -> None:
     world, keys, records = world_of_keys(count)
     broken = [*records[:-1], damaged]
     take(world, 1, write(keys, broken, judged_digest(write_payload(keys, broken), records)))
@@ -60,8 +60,8 @@ def test_a_damaged_record_is_refused_whoever_vouches_for_it(damaged: bytes, coun
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_a_fitting_digest_stands_for_the_merge(count: int) -> None:
-    """These records do not follow what they replace, which only a merge sees: so it shows whether there was one."""
+def test_matching_digest_skips_the_merge(count: int) -> None:
+    """The new records are concurrent with the stored ones, so siblings appear only if the replica merges them."""
     world, keys, records = world_of_keys(count)
     blind = [encode_one(entry(2, 1 + number), b"", 5, None, b"new") for number in range(count)]
     payload = write_payload(keys, blind)
@@ -73,7 +73,7 @@ def test_a_fitting_digest_stands_for_the_merge(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_coordinators_vouch_for_what_they_merged(count: int) -> None:
+def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None:
     world = World(3)
     matched = 0
 
@@ -99,7 +99,7 @@ def test_coordinators_vouch_for_what_they_merged(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_no_flipped_bit_makes_an_unsound_record(count: int) -> None:
+def test_no_flipped_bit_stores_a_malformed_record(count: int) -> None:
     world, keys, _ = world_of_keys(count)
     contexts = world.ask(0, "mget", keys=[b"%d" % number for number in range(count)])["ctxs"]
     sent: list[bytes] = []
@@ -123,7 +123,7 @@ def _arrive(frame: bytes, tick: Tick) -> None:
     tick.frames.append((NodeIndex(0), frame))
 
 
-def test_a_record_longer_than_honest_nodes_make_them_is_refused() -> None:
+def test_record_with_more_than_4096_siblings_is_rejected() -> None:
     world, keys, records = world_of_keys(1)
     for count in (4096, 4097):
         long = assemble([encode_one(entry(2, 1 + number), b"", 5, None, b"")[3:] for number in range(count)])
@@ -132,7 +132,7 @@ def test_a_record_longer_than_honest_nodes_make_them_is_refused() -> None:
     assert world.nodes[1].metrics.peer_protocol_errors_total == 1
 
 
-def test_more_siblings_than_a_record_holds_are_an_error_not_the_end() -> None:
+def test_sibling_count_overflow_returns_an_error_and_the_node_stays_up() -> None:
     world, keys, _ = world_of_keys(1)
     for node, count in ((0, 65_535), (1, 4000)):
         many = [encode_one(entry(7 + node, 1 + number), b"", 5, None, b"")[3:] for number in range(count)]

@@ -1,4 +1,4 @@
-"""Membership changes that wait for a majority are bounded."""
+"""The number of membership changes that wait for a majority is bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests that can wait until a long deadline are bounded."""
+"""The number of requests that can wait until a long deadline is bounded."""
 
 from __future__ import annotations
 

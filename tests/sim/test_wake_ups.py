@@ -1,4 +1,4 @@
-"""A node that waits sleeps until something is due: a deadline, a read to hedge, a peer's silence."""
+"""A waiting node sleeps until its next timer: a deadline, a hedged read, or the timeout for a silent peer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.world import World as Bench
 
 
 def waiting(deadline_ms: int = 5000) -> tuple[World, SimClient]:
-    """Return a world without periodic work whose n2 and n3 hang, and a client of n1 that is linked to it."""
+    """Return a cluster without periodic jobs in which n2 and n3 are paused, and a client that is connected to n1."""
     world = World(3, seed=1, gossip_seconds=1000, repair_seconds=1000)
     world.settle()
     client = world.client("n1", deadline_ms=deadline_ms)
@@ -23,7 +23,7 @@ def waiting(deadline_ms: int = 5000) -> tuple[World, SimClient]:
     return world, client
 
 
-def test_a_put_that_waits_for_silent_peers_costs_few_steps_and_ends_when_they_are_silent() -> None:
+def test_put_waits_half_a_second_for_silent_peers_and_takes_few_steps() -> None:
     world, client = waiting()
     begun, steps = world.timeline.now, world.trace.steps
     assert client.put(b"key", b"value").degraded
@@ -31,7 +31,7 @@ def test_a_put_that_waits_for_silent_peers_costs_few_steps_and_ends_when_they_ar
     assert world.trace.steps - steps < 10
 
 
-def test_a_demand_that_is_not_met_ends_at_its_deadline() -> None:
+def test_unmet_strict_quorum_times_out_at_its_deadline() -> None:
     world, client = waiting(deadline_ms=300)
     begun, steps = world.timeline.now, world.trace.steps
     with pytest.raises(RequestTimeout, match="the deadline passed"):
@@ -40,9 +40,9 @@ def test_a_demand_that_is_not_met_ends_at_its_deadline() -> None:
     assert world.trace.steps - steps < 10
 
 
-def test_silent_peers_are_asked_for_a_sign_of_life_once_a_second() -> None:
+def test_silent_peers_are_probed_once_a_second() -> None:
     world, client = waiting()
-    # Their connections stay: heartbeats come from another thread than the one that hangs.
+    # The connections stay up, because heartbeats are sent by a different thread from the one that hangs.
     for name in ("n2", "n3"):
         world.network.resume(world.topology.index[name])
     client.put(b"key", b"value")
@@ -51,7 +51,7 @@ def test_silent_peers_are_asked_for_a_sign_of_life_once_a_second() -> None:
     assert 10 <= world.trace.steps - steps < 20
 
 
-def test_a_clock_that_slows_down_loses_no_wake_up_that_falls_into_a_pause() -> None:
+def test_slow_clock_loses_no_wake_up_that_is_due_during_a_pause() -> None:
     world, client = waiting()
     for name in ("n2", "n3"):
         world.network.resume(world.topology.index[name])
@@ -76,7 +76,7 @@ def test_a_clock_that_speeds_up_brings_wake_ups_forward() -> None:
 
 
 @pytest.mark.parametrize(("usual_seconds", "deadline_ms", "other_ms"), [(None, 40, 10), (4.0, 1000, 50)])
-def test_a_deadline_is_kept_though_a_hedge_lies_behind_it(
+def test_deadline_is_met_when_a_hedge_is_scheduled_after_it(
     usual_seconds: float | None, deadline_ms: int, other_ms: int
 ) -> None:
     world = Bench(3)
@@ -91,7 +91,7 @@ def test_a_deadline_is_kept_though_a_hedge_lies_behind_it(
     assert world.replied_at[read] - begun < deadline_ms / 1000
 
 
-def test_deadlines_one_after_the_other_are_looked_at_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closely_spaced_deadlines_share_wake_ups(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Bench(3)
     world.network.silence(0, 1, 2)
     reads = [world.send(0, "get", key=b"%d" % number, r=3, deadline_ms=200 + 2 * number) for number in range(50)]
@@ -109,11 +109,11 @@ def test_deadlines_one_after_the_other_are_looked_at_together(monkeypatch: pytes
     assert len(steps) < 30
 
 
-def test_links_that_are_lost_and_back_in_one_tick_owe_nothing() -> None:
+def test_links_that_flap_within_one_tick_are_not_marked_silent() -> None:
     world = Bench(3)
     world.time.run(0.2)
     world.network.silence(0, 1, 2)
-    # One waits for n2 and has n3 to spare, the other the other way round.
+    # One read waits for n2 with n3 as its spare. The other read waits for n3 with n2 as its spare.
     for _ in range(2):
         world.send(0, "get", key=b"k", r=2)
     world.time.run(0.01)
@@ -126,7 +126,7 @@ def test_links_that_are_lost_and_back_in_one_tick_owe_nothing() -> None:
 
 
 @pytest.mark.parametrize("deadline_ms", [10, 20, 40])
-def test_a_short_deadline_is_kept_though_others_are_due_just_before(deadline_ms: int) -> None:
+def test_short_deadline_is_met_when_others_are_due_just_before(deadline_ms: int) -> None:
     world = Bench(3)
     world.network.silence(0, 1, 2)
     begun = world.time.now
@@ -137,7 +137,7 @@ def test_a_short_deadline_is_kept_though_others_are_due_just_before(deadline_ms:
     assert world.replied_at[read] - begun < deadline_ms / 1000
 
 
-def test_as_many_others_are_asked_as_were_lost_in_one_tick() -> None:
+def test_read_replaces_every_replica_that_is_lost_in_one_tick() -> None:
     world = Bench(5, replicas=5, r=3)
     world.time.run(0.2)
     asked: list[int] = []

@@ -1,4 +1,4 @@
-"""Who watches learns the last state of every key, and never an older one after a newer one."""
+"""A watcher receives the latest state of every key, and never receives an older state after a newer one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def is_older(one: bytes | None, other: bytes | None) -> bool:
 
 
 class Watcher:
-    """Watches through simulated clients, one step at a time; whom it cannot ask it leaves for another node."""
+    """A watcher that uses simulated clients and runs step by step. It switches to another node if a request fails."""
 
     def __init__(
         self, cluster: SimulatedCluster, keyspace: str, prefix: bytes = b"", *, is_initial: bool = True
@@ -50,7 +50,7 @@ class Watcher:
         return client._many(operations)
 
     def step(self) -> None:
-        """Learn what there is to be learnt now."""
+        """Fetch all changes that are currently available."""
         followed = {each for source in self._following for each in source.partitions}
         self.is_fresh = False
         if missing := [each for each in range(self._count) if each not in followed]:
@@ -80,7 +80,7 @@ class Watcher:
 
     @property
     def state(self) -> dict[bytes, tuple[bytes, ...]]:
-        """What the caller knows."""
+        """The values of all existing keys, according to the changes received so far."""
         found = {cast("bytes", change.key): tuple(change.values) for change in self.changes}
         return {key: values for key, values in found.items() if values}
 
@@ -92,7 +92,7 @@ def there_is(cluster: SimulatedCluster, keyspace: str) -> dict[bytes, tuple[byte
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
 @pytest.mark.parametrize("seed", range(2))
-def test_through_kills_and_cuts_a_watcher_ends_with_what_there_is(keyspace: str, seed: int) -> None:
+def test_watcher_reaches_the_final_state_despite_kills_and_network_partitions(keyspace: str, seed: int) -> None:
     cluster, random = SimulatedCluster(3, KEYSPACES, seed=seed), Random(seed)
     watcher = Watcher(cluster, keyspace)
     last: dict[bytes, int] = {}
@@ -136,7 +136,7 @@ def test_through_kills_and_cuts_a_watcher_ends_with_what_there_is(keyspace: str,
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_only_keys_with_the_prefix_are_told_and_what_has_expired(keyspace: str) -> None:
+def test_watch_reports_only_keys_with_the_prefix_including_their_expiry(keyspace: str) -> None:
     cluster = SimulatedCluster(5, KEYSPACES)
     client = cluster.client(keyspace=keyspace)
     client.put(b"cart/1", b"beer")
@@ -157,7 +157,7 @@ def test_only_keys_with_the_prefix_are_told_and_what_has_expired(keyspace: str) 
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_what_was_written_before_is_told_at_once_though_the_node_that_is_asked_lags(keyspace: str) -> None:
+def test_initial_state_includes_earlier_writes_even_if_the_watched_node_lags(keyspace: str) -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     client = cluster.client(keyspace=keyspace)
     for number in range(20):
@@ -168,7 +168,7 @@ def test_what_was_written_before_is_told_at_once_though_the_node_that_is_asked_l
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_a_watcher_leaves_a_node_whose_disk_is_full(keyspace: str) -> None:
+def test_watcher_switches_away_from_a_node_with_a_full_disk(keyspace: str) -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     watcher = Watcher(cluster, keyspace)
     watcher.step()
@@ -185,7 +185,7 @@ def test_a_watcher_leaves_a_node_whose_disk_is_full(keyspace: str) -> None:
     assert len(watcher.state) == 50
 
 
-def test_a_node_that_was_away_takes_nothing_back_that_was_told() -> None:
+def test_stale_node_does_not_revert_changes_that_were_already_reported() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     client = cluster.client("n1")
     client.put_many({b"old": b"1", b"kept": b"1"})
@@ -217,7 +217,7 @@ def test_a_node_that_was_away_takes_nothing_back_that_was_told() -> None:
 
 
 def waiting(keyspace: str) -> tuple[SimulatedCluster, list[Mapping[str, object] | None]]:
-    """Return a cluster, and what a client of n1 is told that waits a minute for changes."""
+    """Return a cluster, and a list that collects the reply to a watch request that waits at n1 for up to a minute."""
     cluster = SimulatedCluster(3, KEYSPACES)
     client, told = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
     cluster.sleep(1)
@@ -229,7 +229,7 @@ def waiting(keyspace: str) -> tuple[SimulatedCluster, list[Mapping[str, object] 
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-def test_who_waits_goes_on_waiting_where_members_change_and_no_copy_moves(keyspace: str) -> None:
+def test_pending_watch_survives_a_topology_change_that_moves_no_replica(keyspace: str) -> None:
     cluster, told = waiting(keyspace)
     orders, ordered = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
     cluster.sleep(1)
@@ -242,14 +242,14 @@ def test_who_waits_goes_on_waiting_where_members_change_and_no_copy_moves(keyspa
     assert cast("Fields", told[0])["keys"] == [b"k"]
 
 
-def test_who_waits_at_a_node_without_a_majority_is_sent_elsewhere() -> None:
+def test_pending_watch_fails_with_no_quorum_on_a_node_without_a_majority() -> None:
     cluster, told = waiting("bank")
     with cluster.partition("n1"):
         cluster.sleep(10)
     assert cast("Mapping[str, Fields]", told[0])["error"]["code"] == "no_quorum"
 
 
-def test_a_watcher_leaves_a_node_that_hangs() -> None:
+def test_watcher_switches_away_from_a_paused_node() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     watcher = Watcher(cluster, "default")
     watcher.beat_seconds = 60
@@ -264,7 +264,7 @@ def test_a_watcher_leaves_a_node_that_hangs() -> None:
     assert watcher.state == {b"k": (b"1",)}
 
 
-def test_copies_that_are_being_moved_are_not_watched_if_there_are_others() -> None:
+def test_moving_replicas_are_watched_only_if_there_is_no_other() -> None:
     nodes = [{"name": f"n{number}", "client": f"tcp://127.0.0.{number}:1", "status": "up"} for number in range(4)]
     topology = {"nodes": nodes, "owners": [[0, 1, 2], [0, 1, 3]], "moving": [[0, 0, 2], [1, None, 0]]}
     assert [source.member.name for source in sources(topology, "default", [0, 1], [])] == ["n1"]

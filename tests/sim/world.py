@@ -1,7 +1,7 @@
-"""A test bench: whole nodes in virtual time whose links, ticks and messages a test holds in its own hands.
+"""A test bench of complete nodes in virtual time, in which the test controls all links, ticks and messages.
 
-Where :class:`kvbus.sim.world.World` behaves as real networks and processes do, here nothing happens by itself: a link
-is up until the test takes it down, and a silent one may stay silent for ever.
+:class:`kvbus.sim.world.World` models the behaviour of real networks and processes. This bench does not: a link stays up
+until the test takes it down, and a silent link can stay silent indefinitely.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ COMMIT_SECONDS, WALL_MS = 0.0003, 1_700_000_000_000
 
 
 class World:
-    """Nodes 0, 1 … named ``n1``, ``n2`` …; all that happens follows from the seed and the requests.
+    """Nodes 0, 1, …, which are named ``n1``, ``n2``, …. The seed and the requests determine the whole run.
 
-    ``down``: switched off. ``on_reply`` sees each reply as it leaves. ``digest`` hashes every effect of every step.
+    ``down`` holds the nodes that are switched off. ``on_reply`` is called for each reply when it is sent. ``digest``
+    hashes every effect of every step.
     """
 
     def __init__(self, nodes: int = 3, *, seed: int = 0, replicas: int = 3, plugin: ModePlugin | None = None,
@@ -76,7 +77,7 @@ class World:
             self.start(i)
 
     def start(self, i: int) -> None:
-        """Start node ``i`` from its disk and link it to all that are up."""
+        """Start node ``i`` from its disk and connect it to all running nodes."""
         self.starts[i] += 1
         engine = self.engines[i] = engine_plugin("memory")(
             self.disks[i], EngineSettings(), worker=NO_WORKER, clock=float
@@ -91,7 +92,7 @@ class World:
                 self.network.set_link(i, j, True)
 
     def crash(self, i: int) -> None:
-        """Switch node ``i`` off: of its unsynced bytes anything may be left; its peers see their links lost."""
+        """Switch node ``i`` off. Any part of its unsynced data may be lost, and its peers lose their links to it."""
         self.down[i] = None
         self.disks[i] = self.disks[i].crash(self.rng)
         for j in self.nodes:
@@ -99,11 +100,14 @@ class World:
                 self.network.set_link(i, j, False)
 
     def send(self, i: int, op: str, **fields: Any) -> int:
-        """Send a client's request to node ``i``; return its id."""
+        """Send a client request to node ``i`` and return the request id."""
         return self.send_together(i, [{"op": op, **fields}])[0]
 
     def send_together(self, i: int, requests: list[dict[str, Any]], client: bytes = b"") -> list[int]:
-        """Send requests that arrive in one tick; return their ids. Without a ``client`` each comes from another one."""
+        """Send requests that arrive in one tick, and return their ids.
+
+        If ``client`` is empty, each request comes from a different client.
+        """
         ids = [next(self._ids) for _ in requests]
         bodies = [dumps({"id": number, **fields}) for number, fields in zip(ids, requests, strict=True)]
         self.time.at(
@@ -116,17 +120,17 @@ class World:
         return list(self.topology.owners[partition_of(key_hash("default", key), self.topology.shift)])
 
     def first_owner(self, key: bytes) -> int:
-        """Return the node to which a client that routes sends a request for ``key``."""
+        """Return the node to which a topology-aware client sends a request for ``key``."""
         return self.owners(key)[0]
 
     def ask(self, i: int, op: str, **fields: Any) -> Reply:
-        """Send a request and let time pass until its reply."""
+        """Send a request, advance time until the reply arrives, and return the reply."""
         request = self.send(i, op, **fields)
         self.time.run(60.0, until=lambda: request in self.replies)
         return self.replies[request]
 
     def deliver(self, i: int, fill: Callable[[Tick], object]) -> None:
-        """Step node ``i``, if it is up, with a tick that ``fill`` fills; perform the effects."""
+        """If node ``i`` is up, step it with a tick that ``fill`` populates, and perform the effects."""
         if i in self.down:
             return
         tick, out = Tick(self.time.now, WALL_MS + int(self.time.now * 1000)), Effects()
@@ -153,7 +157,7 @@ class World:
     def _hash(self, i: int, now: float, out: Effects) -> None:
         sizes = {peer: [len(frame) for frame in frames] for peer, frames in out.peer_frames.items()}
         self.digest.update(repr((i, now, sizes, out.commit, out.wake_at, out.traces)).encode())
-        # Frames as they are: the text of large ones costs more than all else that a world does.
+        # Hash the raw frames, because the repr of large frames would dominate the run time.
         for frames in (*out.peer_frames.values(), *out.published):
             for frame in frames:
                 self.digest.update(frame)
