@@ -1,6 +1,6 @@
-"""Install the versions that requirements.lock names, and show how far that is.
+"""Install the package versions in requirements.lock and show the progress.
 
-``packages.py run`` takes only what kvbus runs with, ``packages.py all`` the development tools, too.
+``packages.py run`` installs only the runtime dependencies. ``packages.py all`` also installs the development tools.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ _STEPS = ("Collecting ", "Processing ", "Requirement already satisfied", "Ignori
 
 
 def locked(text: str) -> dict[str, str]:
-    """Return a lock's packages by name, each with its version, its hashes and the comment that says who needs it."""
+    """Return each package's entry in a lock file, by name. An entry has the version, hashes and "via" comment."""
     return {re.split("[=; ]", block)[0]: block for block in re.split(r"^(?=\w)", text, flags=re.MULTILINE)[1:]}
 
 
 def needed(lock: dict[str, str], pyproject: str) -> list[str]:
-    """Return the names of what kvbus is built and runs with, and of all that those need."""
+    """Return the names of the build and runtime dependencies of kvbus, including transitive ones."""
     project = tomllib.loads(pyproject)
     asked = [
         *project["build-system"]["requires"],
@@ -39,7 +39,7 @@ def needed(lock: dict[str, str], pyproject: str) -> list[str]:
 
 
 def install(blocks: list[str]) -> int:
-    """Let pip install these packages; its own words are shown only where it fails."""
+    """Install these packages with pip. The output of pip is shown only if it fails."""
     is_watched = sys.stdout.isatty()
     chosen = Path(sys.prefix) / "packages.txt"
     chosen.write_text("".join(blocks), encoding="utf-8")

@@ -1,1 +1,5 @@
-"""Benchmarks: ``python -m benchmarks`` measures kvbus beside its peers; ``python -m benchmarks.placement`` the ring."""
+"""Benchmarks.
+
+``python -m benchmarks`` compares kvbus with other systems. ``python -m benchmarks.placement`` evaluates replica
+placement.
+"""

@@ -1,4 +1,4 @@
-"""``python -m benchmarks``: kvbus beside etcd, Redis and a raw echo, in interleaved rounds; medians and ratios."""
+"""``python -m benchmarks``: compare kvbus with etcd, Redis and a raw ZeroMQ echo in interleaved rounds."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _NOTES = (
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Plan:
-    """What to measure and how long."""
+    """The scenarios and performance targets to measure, and the number and length of the rounds."""
 
     scenarios: list[Scenario]
     bars: list[Bar]
@@ -46,7 +46,7 @@ class Plan:
 
     @classmethod
     def choose(cls, only: str | None, rounds: int, seconds: float) -> Plan:
-        """Keep the bars whose names hold ``only``, and the scenarios that they need; None keeps all."""
+        """Select the targets whose names contain ``only``, and the scenarios that they need. None selects all."""
         if only is None:
             return cls(scenarios=scenarios(), bars=list(BARS), rounds=rounds, seconds=seconds)
         bars = [bar for bar in BARS if only in bar.name]
@@ -67,10 +67,10 @@ def main(
     ] = CHECKOUT / ".bench",
     check: Annotated[bool, typer.Option("--check", help="Exit with 1 unless every floor is met.")] = False,
 ) -> None:
-    """Measure kvbus beside its peers. Peers that are not installed are skipped."""
+    """Compare kvbus with etcd and Redis. Systems that are not installed are skipped."""
     default_rounds, default_seconds = _QUICK if quick else _FULL
     plan = Plan.choose(only, rounds or default_rounds, seconds or default_seconds)
-    # A pipe has no width of its own, and 80 columns would fold the tables.
+    # A pipe has no width, and the default of 80 columns would wrap the tables.
     console = Console(width=None if sys.stdout.isatty() else _TERMINAL_COLUMNS)
     signal.signal(signal.SIGTERM, _terminated)
     folder.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The scenarios that are run, and the bars that their ratios must pass."""
+"""The benchmark scenarios, and the performance targets ("bars") for the ratios between them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _OF_CP: tuple[tuple[Op, int], ...] = (("put", 64), ("put", 512), ("get", 64))
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Bounds:
-    """What a ratio of two figures of one kind must reach: of speeds (higher is better) or of times in µs (lower is)."""
+    """The required value (``floor``) and the desired value (``goal``) of a ratio.
+
+    The ratio compares either throughputs, where higher is better, or latencies in µs, where lower is better.
+    """
 
     name: str
     floor: float
@@ -22,17 +25,17 @@ class Bounds:
 
     @property
     def lower_is_better(self) -> bool:
-        """Tell whether the bar is an upper bound."""
+        """Whether the floor and the goal are upper bounds."""
         return self.figure.endswith("_us")
 
     def passes(self, ratio: float, bound: float) -> bool:
-        """Tell whether ``ratio`` is on the right side of ``bound``."""
+        """Return whether ``ratio`` meets ``bound``."""
         return ratio <= bound if self.lower_is_better else ratio >= bound
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Bar(Bounds):
-    """The bounds of ``figure of ours / figure of theirs``, two closed loops."""
+    """A performance target for ``figure`` in the scenario ``ours``, divided by ``figure`` in ``theirs``."""
 
     ours: Scenario
     theirs: Scenario
@@ -52,7 +55,7 @@ def _kvbus_cp(op: Op, outstanding: int, way: Way = "packed") -> Scenario:
 
 
 def _bare_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> Bar:
-    """Compare with etcd what a CP keyspace gives to a client without kvbus' library."""
+    """Return the target that compares a CP keyspace, accessed through plain sockets, with etcd."""
     theirs: Op = "get" if op == "get" else "put"
     return Bar(
         name=f"CP {op}, bare DEALERs / etcd {theirs}, {outstanding}",
@@ -148,7 +151,7 @@ BARS = (
 
 
 def scenarios() -> list[Scenario]:
-    """Return every closed loop, those that are compared with each other next to each other."""
+    """Return all scenarios, ordered so that scenarios that are compared with each other are adjacent."""
     found: list[Scenario] = []
     kinds: tuple[Op, ...] = ("put", "get")
     systems: tuple[SystemName, ...] = ("etcd", "kvbus")

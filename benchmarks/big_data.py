@@ -1,8 +1,8 @@
-"""``python -m benchmarks.big_data``: far more data than memory in one engine with its worker, and what that costs.
+"""``python -m benchmarks.big_data``: measure one engine and its worker with far more data than memory.
 
-It loads keys of 22 bytes with values of 100 that do not compress, reads present and absent keys, reads by a Zipf
-distribution before and after a full scan, and opens the engine again. Anonymous memory (RssAnon) of this process and
-the worker is sampled all the time. It ends with 1 where a bound is broken.
+The benchmark loads 22-byte keys with incompressible 100-byte values. It then reads present and absent keys, reads with
+a Zipf distribution before and after a full scan, and reopens the engine. It samples the anonymous memory (RssAnon) of
+this process and the worker until the reads are done. It exits with status 1 if a bound is violated.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _PROGRESS_KEYS = 1_000_000
 
 
 def main() -> int:
-    """Run all of it and say which bounds held."""
+    """Run the benchmark and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.big_data", description=__doc__)
     parser.add_argument("--keys", type=int, default=10_000_000)
     parser.add_argument("--gets", type=int, default=200_000)
@@ -48,19 +48,19 @@ def main() -> int:
 
 
 def key_of(number: int) -> bytes:
-    """Return the engine key of a number: space, partition and 16 bytes that look random."""
+    """Return the engine key for a number: the space, the partition and 16 pseudo-random bytes."""
     digest = mmh3.mmh3_x64_128_digest(_NUMBER.pack(number))
     return _PREFIX.pack(_SPACE, digest[0] % _PARTITIONS) + digest
 
 
 @dataclass
 class Bounds:
-    """What was to hold and what did."""
+    """Checks measurements against their bounds. ``broken`` lists the violated bounds."""
 
     broken: list[str] = field(default_factory=list[str])
 
     def check(self, what: str, measured: float, bound: float, *, at_least: bool = False) -> None:
-        """Print one figure beside its bound, and note it where it is broken."""
+        """Print a measurement and its bound, and record a violation."""
         holds = measured >= bound if at_least else measured <= bound
         print(f"  {what}: {measured:,.4g} (bound {bound:,.4g}){'' if holds else '  BROKEN'}", flush=True)
         if not holds:
@@ -68,7 +68,7 @@ class Bounds:
 
 
 class Memory:
-    """Samples RssAnon of this process and of ``others``, bytes."""
+    """Tracks the peak combined RssAnon, in bytes, of this process and the processes ``others``."""
 
     def __init__(self, others: Sequence[int]) -> None:
         self._processes = ["self", *map(str, others)]
@@ -79,7 +79,7 @@ class Memory:
         self._thread.start()
 
     def stop(self) -> None:
-        """Take no more samples."""
+        """Stop sampling."""
         self._stop.set()
         self._thread.join()
 
@@ -98,8 +98,10 @@ def _rss_anon(process: str) -> int:
 
 
 class Zipf:
-    """Numbers below ``count``, few of them often. Source: Gray et al., "Quickly generating billion-record
-    databases"."""
+    """A generator of Zipf-distributed numbers below ``count``.
+
+    Source: Gray et al., "Quickly generating billion-record databases".
+    """
 
     def __init__(self, count: int, rng: Random) -> None:
         self._count, self._rng = count, rng
@@ -109,7 +111,7 @@ class Zipf:
         self._eta = (1 - (2 / count) ** (1 - _ZIPF)) / (1 - zeta_two / self._zeta)
 
     def draw(self, count: int) -> Iterator[int]:
-        """Yield ``count`` numbers; the ranks are scattered over all of them."""
+        """Yield ``count`` numbers. Ranks are hashed, so the frequent numbers are spread over the whole range."""
         for _ in range(count):
             luck = self._rng.random()
             weight = luck * self._zeta

@@ -1,4 +1,4 @@
-"""A run: start the systems, go through the scenarios in rounds, stop everything."""
+"""The closed-loop benchmark runner, which starts the systems and measures the scenarios in rounds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.measurement import Sample, Scenario, System, SystemName
 from benchmarks.processes import Children
 from benchmarks.redis import Redis
 
-# Filling leaves work behind, such as the peers' log rewrites.
+# Loading the keys triggers background work, such as log rewrites in the other systems.
 _SETTLE_SECONDS = 2.0
 _IDLE_SECONDS = 1.0
 
@@ -24,9 +24,9 @@ Say = Callable[[str], None]
 
 @dataclass(slots=True)
 class Run:
-    """What a run has found: samples by scenario, peers that were skipped and why, idle processor shares in percent.
+    """The results of a run: samples by scenario, skipped systems with reasons, and idle CPU usage in percent.
 
-    ``disturbed`` counts the measurements that do not count.
+    ``disturbed`` is the number of measurements that were discarded because of CPU steal.
     """
 
     results: dict[Scenario, list[Sample]] = field(default_factory=dict[Scenario, list[Sample]])
@@ -36,20 +36,21 @@ class Run:
 
 
 def systems(children: Children) -> list[System]:
-    """Return every system that can be measured; none is started."""
+    """Return all systems that can be measured, without starting them."""
     return [Etcd(children), Kvbus(children), KvbusCp(children), Redis(children), Echo(children)]
 
 
 def measure(
     scenarios: Sequence[Scenario], children: Children, *, rounds: int, seconds: float, say: Say, run: Run
 ) -> None:
-    """Measure ``scenarios`` in interleaved rounds into ``run``, which holds what there is after an interruption too.
+    """Measure ``scenarios`` in interleaved rounds. ``run`` receives the results and keeps them if interrupted.
 
-    Every other round goes backwards, so that what drifts does not favour who comes first. All systems stay up: a
-    paused one would come back with lost connections and an election, and idle ones cost little (see ``idle_percent``).
+    Every other round runs in reverse order, so that drift does not favour the first system. All systems keep running,
+    because a paused system would lose its connections and hold an election. Idle systems use little CPU (see
+    ``idle_percent``).
 
     Raises:
-        BenchmarkError: a system does not start, or a load generator gives no answer.
+        BenchmarkError: A system does not start, or a load generator does not respond.
     """
     wanted = {scenario.system for scenario in scenarios}
     running: dict[SystemName, System] = {}

@@ -1,7 +1,8 @@
-"""kvbus' closed loop as a client in any language has it: ``python -m benchmarks.dealer_load ADDRESS,…``.
+"""A closed-loop load generator on plain sockets: ``python -m benchmarks.dealer_load ADDRESS,…``.
 
-A DEALER for each node, the protocol page and nothing else: no routing table, no packing, no context. Each request goes
-to the next node in turn, so every key is written through all of them.
+It represents a minimal client in any language. It has one DEALER socket per node and uses only the documented protocol,
+with no routing table, batching or causal context. Requests go to the nodes in round-robin order, so every node
+coordinates writes to every key.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from benchmarks.load_lines import Request, converse, number
 from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
 
 BATCH_KEYS = 16
-"""How many keys each ``mput`` has."""
+"""The number of keys in each ``mput``."""
 _KEYS = [b"deal-%012d" % index for index in range(KEYS)]
 _VALUE = b"v" * VALUE_BYTES
 _FILLED_AT_ONCE = 500
@@ -29,7 +30,7 @@ _SILENCE_MS = 10_000
 
 
 class DealerLoad:
-    """The sockets, and what a measurement has seen so far."""
+    """The sockets of the load generator and its requests in flight."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], addresses: str) -> None:
         self._poller = zmq.Poller()
@@ -49,7 +50,7 @@ class DealerLoad:
         """Write every key once.
 
         Raises:
-            BenchmarkError: a put failed, or a node did not answer.
+            BenchmarkError: A put failed, or a node did not respond.
         """
         for first in range(0, KEYS, _FILLED_AT_ONCE):
             self._ask("mput", _KEYS[first : first + _FILLED_AT_ONCE])
@@ -59,7 +60,7 @@ class DealerLoad:
                 raise BenchmarkError(f"the keys could not be written: {failures[0]}")
 
     def measure(self, op: str, outstanding: int, seconds: float) -> Sample:
-        """Keep ``outstanding`` operations open for ``seconds``."""
+        """Keep ``outstanding`` operations in flight for ``seconds``."""
         begin = perf_counter() + WARMUP_SECONDS
         end = begin + seconds
         batch = BATCH_KEYS if op == "mput" else 1
@@ -113,7 +114,7 @@ def _failures(reply: dict[str, Any]) -> list[object]:
 
 
 async def serve(addresses: str) -> None:
-    """Answer requests ``{op: fill}`` and ``{op: get | put | mput, outstanding, seconds}``."""
+    """Serve the commands ``{op: fill}`` and ``{op: get | put | mput, outstanding, seconds}``."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     load = DealerLoad(context, addresses)
 

@@ -1,4 +1,4 @@
-"""The raw ROUTER echo as a system: what ZeroMQ and Python cost without a store."""
+"""The raw ROUTER echo baseline, which measures the cost of ZeroMQ and Python without a store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Echo:
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
-        """Nothing is ever missing."""
+        """Return None, because the echo has no optional dependencies."""
         return None
 
     def start(self) -> None:
@@ -29,7 +29,6 @@ class Echo:
         self._load = Conversation(self._children, "echo-load", module("benchmarks.echo_load", str(port)))
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        """Run one closed loop."""
         assert self._load is not None
         request = {"outstanding": scenario.outstanding, "seconds": seconds}
         return Sample.from_map(self._load.ask(request, seconds + GRACE_SECONDS))

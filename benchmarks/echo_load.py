@@ -1,4 +1,4 @@
-"""The echo's closed loop: one DEALER with so many messages open. ``python -m benchmarks.echo_load PORT``."""
+"""The echo's closed-loop load generator, which uses one DEALER socket: ``python -m benchmarks.echo_load PORT``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MESSAGE_BYTES = 150
 
 
 class EchoLoad:
-    """Keeps messages going round; the echo keeps their order, so the oldest is always the one that comes back."""
+    """Keeps a fixed number of messages in flight. The echo preserves order, so each reply is for the oldest one."""
 
     def __init__(self, dealer: zmq.Socket[bytes]) -> None:
         self._dealer = dealer
@@ -28,7 +28,7 @@ class EchoLoad:
         self._done = asyncio.Event()
 
     async def measure(self, outstanding: int, seconds: float) -> Sample:
-        """Run one closed loop."""
+        """Keep ``outstanding`` messages in flight for ``seconds``."""
         self._latencies_us.clear()
         self._done.clear()
         self._from = perf_counter() + WARMUP_SECONDS
@@ -41,7 +41,7 @@ class EchoLoad:
         return Sample.of(self._latencies_us, seconds)
 
     def drain(self) -> None:
-        """Take what came back and send as much again, until nothing is left."""
+        """Receive all pending replies, and send a new message for each one until the measurement is over."""
         receive, send, sent_at = self._dealer.recv, self._dealer.send, self._sent_at
         try:
             while True:
@@ -59,7 +59,7 @@ class EchoLoad:
 
 
 async def serve(port: int) -> None:
-    """Answer requests ``{outstanding, seconds}``."""
+    """Serve commands of the form ``{outstanding, seconds}``."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     dealer = context.socket(zmq.DEALER)
     dealer.setsockopt(zmq.LINGER, 0)

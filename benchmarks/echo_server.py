@@ -1,6 +1,6 @@
-"""A bare ROUTER that sends every message back: ``python -m benchmarks.echo_server PORT``.
+"""An echo server on a plain ROUTER socket: ``python -m benchmarks.echo_server PORT``.
 
-It reads as a node does: woken through the socket's descriptor, it drains the socket until nothing is left.
+Like a node, it waits on the socket's file descriptor and then drains the socket.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``python -m benchmarks.engines``: what the log-structured engine costs a cluster beside the one in memory.
+"""``python -m benchmarks.engines``: compare a cluster on the LSM engine with a cluster on the in-memory engine.
 
-Three clusters stand side by side: one on each engine, and a second one in memory as a control, whose ratio shows how
-far the machine alone moves a figure.
+Three clusters run at the same time: one on each engine, and a second in-memory cluster as a control. The control's
+ratio shows how much noise the machine adds.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from benchmarks.processes import CHECKOUT, Children
 from benchmarks.report import Spread
 
 ROUNDS, SECONDS = 9, 1.5
-# Keys that a memtable sees first, and the flushes that follow, cost more than what comes after them.
+# The first writes of new keys and the flushes that follow are slower than the steady state.
 _WARM_UP_ROUNDS, _WARM_UP_SECONDS = 3, 6.0
 _LOOPS: tuple[tuple[Op, int], ...] = (("put", 512), ("put", 64), ("get", 512), ("get", 64), ("put", 1))
 _SCENARIOS = [Scenario("kvbus", op, outstanding) for op, outstanding in _LOOPS]
 
 
 def measure(clusters: dict[str, Kvbus]) -> dict[Scenario, dict[str, list[float]]]:
-    """Return the operations a second of each cluster, a figure a round; every other round goes backwards."""
+    """Return each cluster's throughput in each round, in ops/s. Every other round runs in reverse order."""
     names = list(clusters)
     found = {scenario: {name: list[float]() for name in names} for scenario in _SCENARIOS}
     for _ in range(_WARM_UP_ROUNDS):
@@ -41,7 +41,7 @@ def measure(clusters: dict[str, Kvbus]) -> dict[Scenario, dict[str, list[float]]
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     place = CHECKOUT / ".bench"
     place.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=place) as folder, Children(Path(folder)) as children:

@@ -1,4 +1,4 @@
-"""etcd as a system: three members on loopback, each with its data and log in the run's folder."""
+"""The etcd baseline: three members on loopback, with their data and logs in the run's directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _GO_CLIENT = "go.etcd.io/etcd/clientv3"
 
 
 class Etcd:
-    """A cluster with etcd's default settings, and its compiled client."""
+    """An etcd cluster with default settings, and its load generator in Go."""
 
     name: SystemName = "etcd"
 
@@ -24,7 +24,7 @@ class Etcd:
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
-        """Say which of etcd, the compiler and etcd's Go client is not installed."""
+        """Report which of etcd, the Go compiler and etcd's Go client are not installed."""
         found = {"etcd": shutil.which("etcd"), "go": has_go(), f"Go package {_GO_CLIENT}": has_package(_GO_CLIENT)}
         absent = [what for what, there in found.items() if not there]
         if not absent:
@@ -32,7 +32,7 @@ class Etcd:
         return f"no {', no '.join(absent)}; on Debian: apt-get install etcd-server golang-go golang-etcd-server-dev"
 
     def start(self) -> None:
-        """Build the client, start three members, write every key once."""
+        """Build the load generator, start three members and write every key once."""
         first = free_ports(2 * _MEMBERS)
         clients = [f"{HOST}:{first + 2 * number}" for number in range(_MEMBERS)]
         peers = [f"http://{HOST}:{first + 2 * number + 1}" for number in range(_MEMBERS)]
@@ -54,7 +54,7 @@ class Etcd:
         self._driver.fill()
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        """Run one closed loop; etcd's gets are linearizable."""
+        """Measure one scenario. The gets are linearizable."""
         assert self._driver is not None
         return self._driver.measure(scenario.op, scenario.outstanding, seconds)
 

@@ -1,4 +1,4 @@
-"""The event loop that load generators and the echo run on: uvloop where it is installed, as in a node."""
+"""The event loop for the load generators and the echo. Like a node, they use uvloop if it is installed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 
 def uvloop_version() -> str | None:
-    """Return the version of uvloop, or None where it is not installed."""
+    """Return the version of uvloop, or None if it is not installed."""
     try:
         return version("uvloop")
     except PackageNotFoundError:
@@ -16,7 +16,7 @@ def uvloop_version() -> str | None:
 
 
 def run(main: Coroutine[object, object, None]) -> None:
-    """Run ``main`` to its end."""
+    """Run ``main`` to completion."""
     if uvloop_version() is None:
         asyncio.run(main)
         return

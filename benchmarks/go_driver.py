@@ -1,4 +1,4 @@
-"""Compiled load generators for the peers: a Python client would be the bottleneck and flatter kvbus."""
+"""Load generators in Go for etcd and Redis. A Python client would be the bottleneck and would favour kvbus."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkE
 from benchmarks.processes import run
 
 _SOURCES = Path(__file__).parent / "peer_load"
-# Where Debian's packages golang-*-dev put their sources.
+# Debian's golang-*-dev packages install their sources here.
 _GOPATH = Path("/usr/share/gocode")
 _BUILD_SECONDS = 300.0
 _FILL_SECONDS = 130.0
-# The driver gives up by itself ten seconds after its time.
+# The load generator has its own timeout, ten seconds after the end of the measurement.
 _GRACE_SECONDS = 20.0
 
 
 def has_go() -> bool:
-    """Tell whether the Go compiler is installed."""
+    """Return whether the Go compiler is installed."""
     return shutil.which("go") is not None
 
 
 def has_package(path: str) -> bool:
-    """Tell whether a Debian package has installed the Go package ``path``."""
+    """Return whether a Debian package has installed the Go package ``path``."""
     return (_GOPATH / "src" / path).is_dir()
 
 
@@ -47,7 +47,7 @@ class GoDriver:
         self._run("fill", 1, 0.0, _FILL_SECONDS)
 
     def measure(self, op: str, clients: int, seconds: float) -> Sample:
-        """Run one closed loop."""
+        """Run ``clients`` concurrent clients in a closed loop for ``seconds``."""
         return Sample.from_map(self._run(op, clients, seconds, seconds + _GRACE_SECONDS))
 
     def _run(self, op: str, clients: int, seconds: float, limit_seconds: float) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""``python -m benchmarks.growth``: what clients feel while a fourth node joins, and how fast an emptied one fills."""
+"""``python -m benchmarks.growth``: measure latency while a fourth node joins, or the time to rebuild a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def main(
     keys: Annotated[int, typer.Option(min=1)] = 1_000_000,
     refill: Annotated[bool, typer.Option("--refill", help="Empty a node instead of adding one.")] = False,
 ) -> None:
-    """Measure and print."""
+    """Measure client latency during rebalancing, or the time to rebuild an emptied node."""
     with TemporaryCluster(3, {"default": {"mode": mode}}) as cluster:
         with cluster.cluster_client(deadline_ms=60_000) as client:
             write_all(client, keys)

@@ -1,6 +1,6 @@
-"""``python -m benchmarks.keys``: what encryption costs, in processor time of nodes and client.
+"""``python -m benchmarks.keys``: measure the CPU cost of encryption in the nodes and the client.
 
-Two clusters stand side by side and take turns.
+A secured and an unsecured cluster run at the same time and are measured alternately.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ async def _work(client: AsyncClient, op: str, worker: int, until: float) -> int:
 
 
 async def _microseconds(cluster: TemporaryCluster, op: str, packing: bool) -> float:
-    """Return the processor time of one operation, 64 open."""
+    """Return the CPU time per operation in µs, with 64 operations in flight."""
     pids = [os.getpid(), *(node.pid for node in cluster.nodes.values() if node.pid is not None)]
     addresses = [node.client for node in cluster.nodes.values()]
     async with AsyncClient(addresses, packing=packing, key=cluster.key) as client:
@@ -41,7 +41,7 @@ async def _microseconds(cluster: TemporaryCluster, op: str, packing: bool) -> fl
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     loops = [(op, packing) for op in ("put", "get") for packing in (True, False)]
     plain: dict[tuple[str, bool], list[float]] = {loop: [] for loop in loops}
     locked: dict[tuple[str, bool], list[float]] = {loop: [] for loop in loops}

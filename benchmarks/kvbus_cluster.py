@@ -1,4 +1,4 @@
-"""kvbus as a system: three nodes on loopback, made by ``kvbus cluster up`` with its own settings."""
+"""The kvbus cluster under test: three nodes on loopback, started by ``kvbus cluster up`` with its defaults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _COMMAND_SECONDS = 60.0
 
 
 class Kvbus:
-    """A cluster and its load generators; ``place`` names its folder, and ``engine`` the storage of its nodes."""
+    """A cluster and its load generators. ``place`` names its directory, and ``engine`` is its storage engine."""
 
     name: SystemName = "kvbus"
     mode = "ap"
@@ -29,11 +29,11 @@ class Kvbus:
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
-        """Nothing is ever missing."""
+        """Return None, because kvbus is always available."""
         return None
 
     def start(self) -> None:
-        """Start three nodes and fill them."""
+        """Start three nodes and write every key once."""
         base = free_ports(_NODES * _PORTS_A_NODE)
         self._children.cleanup.callback(self._down)
         settings = self._folder.with_suffix(".toml")
@@ -51,7 +51,6 @@ class Kvbus:
             load.ask({"op": "fill"}, _FILL_SECONDS)
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        """Run one closed loop."""
         load = self._dealers if scenario.way == "bare DEALERs" else self._load
         assert load is not None
         request = {
@@ -76,7 +75,7 @@ class Kvbus:
 
 
 class KvbusCp(Kvbus):
-    """The same with a CP keyspace, in a cluster of its own: idle groups would cost the other one."""
+    """A separate cluster with a CP keyspace, so that idle Raft groups do not slow down the AP cluster."""
 
     name: SystemName = "kvbus CP"
     mode = "cp"

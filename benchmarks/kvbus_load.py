@@ -1,9 +1,10 @@
-"""kvbus' closed loop, with the product's own client: ``python -m benchmarks.kvbus_load ADDRESS,…``.
+"""A closed-loop load generator that uses the Python client: ``python -m benchmarks.kvbus_load ADDRESS,…``.
 
-So many workers each await one operation at a time. A put overwrites, with or without the context of this client's last
-put to that key. No two workers write the same key, so no put is concurrent with another. The two clients, with and
-without packing, have keys of their own: a client keeps to one coordinator, and a key that two coordinators write in
-turn costs more on every node.
+Each worker has one operation in flight. A put overwrites its key, with or without the context of this client's last put
+to that key. No two workers write the same key, so puts to a key are never concurrent.
+
+The clients with and without packing use separate keys. A client always uses the same coordinator for a key, and a key
+that two coordinators write alternately is more expensive for every node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _BATCH = 512
 
 
 class KvbusLoad:
-    """The keys of one client with their contexts, and what a measurement has seen so far."""
+    """One client's keys and their contexts, and the results of the current measurement."""
 
     def __init__(self, client: AsyncClient, name: bytes) -> None:
         self._client = client
@@ -41,7 +42,7 @@ class KvbusLoad:
         """Write every key once.
 
         Raises:
-            ClientError: a put failed.
+            ClientError: A put failed.
         """
         for start in range(0, KEYS, _BATCH):
             indices = range(start, min(start + _BATCH, KEYS))
@@ -50,7 +51,7 @@ class KvbusLoad:
                 self._contexts[index] = reply.ctx
 
     async def measure(self, op: str, outstanding: int, seconds: float, with_ctx: bool) -> Sample:
-        """Run one closed loop."""
+        """Keep ``outstanding`` operations in flight for ``seconds``."""
         self._with_ctx = with_ctx
         self._latencies_us, self._errors, self._last_error = [], 0, ""
         self._from = perf_counter() + WARMUP_SECONDS
@@ -97,7 +98,7 @@ class KvbusLoad:
 
 
 async def serve(addresses: str) -> None:
-    """Answer requests ``{op: fill}`` and ``{op: put | get, outstanding, way, seconds}``."""
+    """Serve the commands ``{op: fill}`` and ``{op: put | get, outstanding, way, seconds}``."""
     async with AsyncClient(addresses) as packing, AsyncClient(addresses, packing=False) as single:
         loads = {True: KvbusLoad(packing, b"pack"), False: KvbusLoad(single, b"lone")}
 

@@ -1,4 +1,4 @@
-"""The load generators' side of a conversation: a JSON line on standard input, a JSON line on standard output."""
+"""The command loop of the load generators: JSON lines in on standard input and out on standard output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Request = Mapping[str, object]
 
 
 async def converse(answer: Callable[[Request], Awaitable[Sample | None]]) -> None:
-    """Answer each request in turn until standard input ends."""
+    """Handle requests one at a time until standard input is closed."""
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
         sample = await answer(cast("Request", json.loads(line)))

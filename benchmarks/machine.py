@@ -1,4 +1,4 @@
-"""Facts about the machine that figures cannot be read without."""
+"""Machine properties that are needed to interpret the results, and detection of CPU steal."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _SYNCS = 50
 _RECORD_BYTES = 200
 _TRIES = 3
 STOLEN_PERCENT = 5.0
-"""On a machine that shares its host: a measurement that lost more than this of its processors is made again."""
+"""The CPU steal, in percent, above which a measurement on a virtual machine is repeated."""
 
 Found = TypeVar("Found")
 
 
 def facts(folder: Path) -> dict[str, object]:
-    """Return cores, versions, load, and what a sync of a small record costs in ``folder``."""
+    """Return the core count, software versions, load average and the fsync latency in ``folder``."""
     return {
         "cores": os.cpu_count(),
         "python": platform.python_version(),
@@ -36,7 +36,7 @@ def facts(folder: Path) -> dict[str, object]:
 
 
 def sync_us(folder: Path) -> float:
-    """Return the median time of appending one small record and syncing it, in µs. A few µs mean: no real disk."""
+    """Return the median time in µs to append and sync a small record. A few µs indicate that there is no real disk."""
     sync = getattr(os, "fdatasync", os.fsync)
     taken: list[float] = []
     with tempfile.TemporaryFile(dir=folder) as file:
@@ -49,7 +49,7 @@ def sync_us(folder: Path) -> float:
 
 
 def cpu_seconds(process_ids: Sequence[int]) -> float | None:
-    """Return the processor time that the processes have used so far; None where the system does not tell."""
+    """Return the total CPU time that the processes have used, or None if the system does not report it."""
     ticks = 0
     for pid in process_ids:
         try:
@@ -62,14 +62,14 @@ def cpu_seconds(process_ids: Sequence[int]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessorTime:
-    """The machine's processor time since it started, in ticks: all of it, and what its host gave to others."""
+    """The machine's total and stolen CPU time since boot, in clock ticks."""
 
     all: int
     stolen: int
 
     @classmethod
     def read(cls) -> ProcessorTime:
-        """Read the kernel's counters; a system that has none seems undisturbed."""
+        """Read the kernel's counters. A system without them appears to have no CPU steal."""
         try:
             fields = Path("/proc/stat").read_text(encoding="ascii").split("\n", 1)[0].split()[1:9]
         except OSError:
@@ -78,7 +78,7 @@ class ProcessorTime:
         return cls(sum(ticks), ticks[7])
 
     def stolen_percent_since(self, before: ProcessorTime) -> float:
-        """Return the share that the host took between two readings, in percent of all processors."""
+        """Return the CPU steal between two readings, as a percentage of all cores."""
         passed = self.all - before.all
         return 100 * (self.stolen - before.stolen) / passed if passed > 0 else 0.0
 
@@ -89,9 +89,10 @@ def least_disturbed(
     processor_time: Callable[[], ProcessorTime] = ProcessorTime.read,
     most_tries: int = _TRIES,
 ) -> tuple[Found, int]:
-    """Measure, again while the host gives the processors to others; return what counts, and how many do not.
+    """Repeat a measurement while CPU steal is high, and return the result and the number of discarded attempts.
 
-    What was measured has no say in the choice. When every try is disturbed, the least disturbed one counts.
+    The choice depends only on CPU steal, never on the result. If all attempts exceed the limit, the one with the least
+    steal is returned.
     """
     tries: list[tuple[float, Found]] = []
     while len(tries) < most_tries:

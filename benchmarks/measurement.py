@@ -1,4 +1,4 @@
-"""What is measured, and the figures that one measurement gives."""
+"""The types that describe benchmark scenarios, samples and systems under test."""
 
 from __future__ import annotations
 
@@ -9,23 +9,28 @@ from typing import Literal, Protocol
 KEYS = 100_000
 VALUE_BYTES = 100
 WARMUP_SECONDS = 0.3
-# A measurement ends within its own time and this, or the run fails.
+# The run fails if a measurement overruns its duration by more than this.
 GRACE_SECONDS = 20.0
 
 SystemName = Literal["kvbus", "kvbus CP", "etcd", "echo", "redis"]
 Op = Literal["put", "get", "echo", "mput"]
 Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs"]
-"""How kvbus is asked: by its own client, which packs what is issued in one turn of the loop into one frame, or does
-not, or sends the context of its last put to the key; or by sockets alone, as from any language."""
+"""How requests are sent to kvbus.
+
+- ``packed``: The Python client packs the operations from one iteration of the event loop into one frame.
+- ``unpacked``: The Python client sends one operation per frame.
+- ``with ctx``: The Python client also sends the context of its last put to the key.
+- ``bare DEALERs``: The load generator uses plain sockets, as a client in any language could.
+"""
 
 
 class BenchmarkError(Exception):
-    """A system cannot be started or measured; the message names the fix where there is one."""
+    """A system cannot be started or measured. The message names the fix if there is one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A closed loop: ``outstanding`` operations are open at any time. ``way`` matters to kvbus alone."""
+    """A closed-loop workload with ``outstanding`` operations in flight. ``way`` applies only to kvbus."""
 
     system: SystemName
     op: Op
@@ -34,14 +39,14 @@ class Scenario:
 
     @property
     def label(self) -> str:
-        """Name the scenario, such as ``kvbus put, unpacked``."""
+        """The scenario's display name, such as ``kvbus put, unpacked``."""
         op = "" if self.op == self.system else f" {self.op}"
         return f"{self.system}{op}" if self.way == "packed" else f"{self.system}{op}, {self.way}"
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One measurement. The percentiles are those of the latencies that callers saw."""
+    """The result of one measurement. The percentiles are latencies as seen by the caller."""
 
     ops_per_second: float
     p50_us: float
@@ -51,7 +56,7 @@ class Sample:
 
     @classmethod
     def of(cls, latencies_us: Sequence[float], seconds: float, errors: int = 0, last_error: str = "") -> Sample:
-        """Sum up the latencies of all answered operations; all figures are 0 when nothing was answered."""
+        """Summarize the latencies of the completed operations. Throughput and percentiles are 0 if there are none."""
         ordered = sorted(latencies_us)
         count = len(ordered)
         if not count:
@@ -60,10 +65,10 @@ class Sample:
 
     @classmethod
     def from_map(cls, found: Mapping[str, object]) -> Sample:
-        """Read what a load generator printed.
+        """Parse the output of a load generator.
 
         Raises:
-            BenchmarkError: a figure is missing or is no number.
+            BenchmarkError: A field is missing or is not a number.
         """
         figures: list[float] = []
         for name in ("ops_per_second", "p50_us", "p99_us", "errors"):
@@ -76,20 +81,20 @@ class Sample:
 
 
 class System(Protocol):
-    """Something to measure: its servers, and a load generator of its own."""
+    """A system under test, which consists of servers and a load generator."""
 
     name: SystemName
 
     def missing(self) -> str | None:
-        """Say what is not installed and how to get it; None when all is there."""
+        """Return a message that names the missing software and how to install it, or None if nothing is missing."""
         ...
 
     def start(self) -> None:
-        """Start the servers, wait until they serve, and write every key once."""
+        """Start the servers, wait until they are ready, and write every key once."""
         ...
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        """Run one closed loop for ``seconds``, after a short warm-up that is not counted."""
+        """Run a scenario for ``seconds``, after a short warm-up that is not measured."""
         ...
 
     def process_ids(self) -> list[int]:

@@ -1,8 +1,9 @@
-"""Print how evenly ``kvbus.core.placement.table`` lays replicas and what one more and one less node move.
+"""``python -m benchmarks.placement``: evaluate the replica placement of ``kvbus.core.placement.table``.
 
-Run with ``python -m benchmarks.placement``. Shares, loads and bounds count replicas. The load columns show the node
-with the greatest ratio of load to its bound; "least" is what must move: the newcomer's fair share, rounded down, or the
-replicas of the node that goes.
+The table shows how evenly replicas are distributed, and how many move when a node is added or removed. Shares, loads
+and bounds are numbers of replicas. The load columns describe the node with the highest ratio of load to bound.
+"minimum" is the number of replicas that must move: the new node's fair share, rounded down, or all replicas of the
+removed node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Replicas = int | Mapping[str, int]
 
 
 def cluster(count: int, racks: int, weights: Sequence[float], replicas: Replicas) -> list[PlacedNode]:
-    """Return members dealt out to data centres, racks and weights in turn."""
+    """Return members that are assigned to data centres, racks and weights in round-robin order."""
     dcs = 1 if isinstance(replicas, int) else len(replicas)
     return [
         PlacedNode(
@@ -38,7 +39,7 @@ def cluster(count: int, racks: int, weights: Sequence[float], replicas: Replicas
 
 
 def fullest(table: Table, members: Sequence[PlacedNode], replicas: Replicas) -> tuple[str, str, str, str]:
-    """Return share, load, load/share and bound of the node whose load comes nearest to, or most above, its bound."""
+    """Return the share, load, load/share and bound of the node with the highest ratio of load to bound."""
     bounds = load_bounds(members, partitions=len(table), replicas=replicas)
     loads = Counter(name for names in table for name in names)
     name = max(bounds, key=lambda name: (loads[name] / bounds[name].bound, loads[name]))
@@ -54,12 +55,12 @@ def fullest(table: Table, members: Sequence[PlacedNode], replicas: Replicas) -> 
 
 
 def moved(before: Table, after: Table) -> int:
-    """Return how many replicas of ``after`` were not where they are in ``before``."""
+    """Return the number of replicas that are on a different node in ``after`` than in ``before``."""
     return sum(name not in old for old, new in zip(before, after, strict=True) for name in new)
 
 
 def measure(count: int, partitions: int, racks: int, weights: str, replicas: Replicas) -> list[str]:
-    """Return one row: a cold table, then one node more, then the first node gone."""
+    """Return one row of results: place from scratch, add a node, and then remove the first node."""
     everyone = cluster(count + 1, racks, WEIGHTS[weights], replicas)
     members, rest = everyone[:-1], everyone[1:]
     start = perf_counter()

@@ -1,4 +1,4 @@
-"""Child processes of a run: started in a folder, spoken to in JSON lines, and all stopped when the run ends."""
+"""Management of a benchmark's child processes: starting them, exchanging JSON lines and stopping them."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ HOST = "127.0.0.1"
 CHECKOUT = Path(__file__).resolve().parents[1]
 _STOP_SECONDS = 5.0
 _POLL_SECONDS = 0.05
-# Below the range from which systems take ports for outgoing connections.
+# This range is below the ephemeral ports that operating systems use for outgoing connections.
 _FIRST_PORT, _LAST_PORT = 20_000, 30_000
 
 
 class Children:
-    """The processes of one run. Leaving the context stops each by its process id, the last one first."""
+    """The child processes of one run. Leaving the context stops them by process id, in reverse order."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -40,7 +40,7 @@ class Children:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # A second Ctrl-C must not leave half of them running; every stop is bounded in time.
+        # A second Ctrl-C must not interrupt the cleanup. Ignoring it is safe because every stop has a timeout.
         before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
             self.cleanup.close()
@@ -49,9 +49,9 @@ class Children:
                 signal.signal(number, handler)
 
     def spawn(self, name: str, command: Sequence[str], *, speaks: bool = False) -> subprocess.Popen[bytes]:
-        """Start ``command``; what it says goes to ``name.log``, or its standard input and output to us (``speaks``)."""
+        """Start ``command`` with its output in ``name.log``. With ``speaks``, standard input and output are pipes."""
         with self.log(name).open("ab") as log:
-            # A session of its own: Ctrl-C must reach nobody but us, so that everything is stopped in order.
+            # A new session keeps Ctrl-C from reaching the child, so that this process can stop the children in order.
             process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE if speaks else subprocess.DEVNULL,
@@ -65,14 +65,14 @@ class Children:
         return process
 
     def log(self, name: str) -> Path:
-        """Return the file that takes what the child ``name`` says."""
+        """Return the path of the log file of the child ``name``."""
         return self.folder / f"{name}.log"
 
     def wait_for_port(self, name: str, process: subprocess.Popen[bytes], port: int, seconds: float = 20.0) -> None:
-        """Wait until ``process`` takes connections at ``port``.
+        """Wait until ``process`` accepts connections on ``port``.
 
         Raises:
-            BenchmarkError: it ended or does not serve in time; the message holds the end of its log.
+            BenchmarkError: The process exited, or the wait timed out. The message includes the end of its log.
         """
         give_up = monotonic() + seconds
         while True:
@@ -87,7 +87,7 @@ class Children:
 
 
 class Conversation:
-    """A load generator that stays up: one JSON line in, one JSON line out."""
+    """A long-running load generator that replies to each JSON line with a JSON line."""
 
     def __init__(self, children: Children, name: str, command: Sequence[str]) -> None:
         self._name = name
@@ -98,7 +98,7 @@ class Conversation:
         """Send ``request`` and wait for the reply.
 
         Raises:
-            BenchmarkError: the load generator ended or does not answer in time; the message holds its log's end.
+            BenchmarkError: The load generator exited or timed out. The message includes the end of its log.
         """
         process = self._process
         assert process.stdin is not None
@@ -118,10 +118,11 @@ class Conversation:
 
 
 def run(command: Sequence[str], seconds: float) -> str:
-    """Run ``command`` to its end and return what it printed.
+    """Run ``command`` to completion and return its standard output.
 
     Raises:
-        BenchmarkError: it failed or took longer than ``seconds``; the message holds what it said.
+        BenchmarkError: The command failed or took longer than ``seconds``. After a failure, the message includes its
+            output.
     """
     process = subprocess.Popen(
         command,
@@ -144,22 +145,22 @@ def run(command: Sequence[str], seconds: float) -> str:
 
 
 def module(name: str, *arguments: str) -> list[str]:
-    """Return the command that runs a Python module with this very interpreter."""
+    """Return the command that runs a Python module with the current interpreter."""
     return [sys.executable, "-m", name, *arguments]
 
 
 def environment() -> dict[str, str]:
-    """Return our environment without kvbus settings, and with the checkout's source roots, installed or not."""
+    """Return this process's environment without kvbus settings and with the checkout's sources on PYTHONPATH."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("KVBUS_")}
     roots = [str(CHECKOUT / root) for root in (".", "modes", "storage")]
     return {**kept, "PYTHONPATH": os.pathsep.join([*roots, *filter(None, [kept.get("PYTHONPATH")])])}
 
 
 def free_ports(count: int) -> int:
-    """Return the first of ``count`` adjacent loopback ports that nobody uses now.
+    """Return the first of ``count`` consecutive loopback ports that are currently free.
 
     Raises:
-        BenchmarkError: there is no such row of ports.
+        BenchmarkError: No such range was found.
     """
     luck = SystemRandom()
     for _ in range(100):
@@ -170,7 +171,7 @@ def free_ports(count: int) -> int:
 
 
 def tail(log: Path) -> str:
-    """Return the last lines of a log file; empty when there is none."""
+    """Return the last lines of a log file, or an empty string if it cannot be read."""
     try:
         return "\n".join(log.read_text(errors="replace").splitlines()[-15:])
     except OSError:
@@ -188,7 +189,7 @@ def _is_free(port: int) -> bool:
 
 
 def _interrupt(process: subprocess.Popen[str]) -> None:
-    """End a command that still runs; an interrupted one may first undo what it has begun."""
+    """Stop a command if it is still running. SIGINT comes first, so that the command can clean up."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
         try:

@@ -1,4 +1,4 @@
-"""Redis as a system: a primary and two replicas on loopback, each logging every write at once (AOF always)."""
+"""The Redis baseline: a primary and two replicas on loopback, each with ``appendfsync always``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _POLL_SECONDS = 0.05
 
 
 class Redis:
-    """A put is SET and WAIT 1: the primary has logged it, and one replica has it."""
+    """Redis under test. A put is SET followed by WAIT 1, so the primary has logged it and one replica has it."""
 
     name: SystemName = "redis"
 
@@ -26,13 +26,13 @@ class Redis:
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
-        """Say which of Redis and the compiler is not installed."""
+        """Report which of Redis and the Go compiler are not installed."""
         found = {"redis-server": shutil.which("redis-server"), "go": has_go()}
         absent = [what for what, there in found.items() if not there]
         return f"no {', no '.join(absent)}; on Debian: apt-get install redis-server golang-go" if absent else None
 
     def start(self) -> None:
-        """Build the load generator, start the servers, write every key once."""
+        """Build the load generator, start the servers and write every key once."""
         first = free_ports(_SERVERS)
         self._driver = GoDriver("redis", self._children.folder, [f"{HOST}:{first}"])
         for number in range(_SERVERS):
@@ -51,7 +51,6 @@ class Redis:
         self._driver.fill()
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        """Run one closed loop."""
         assert self._driver is not None
         return self._driver.measure(scenario.op, scenario.outstanding, seconds)
 
@@ -61,7 +60,7 @@ class Redis:
 
 
 def _wait_for_replicas(port: int) -> None:
-    """Wait until the primary says that every replica follows it."""
+    """Wait until the primary reports that all replicas are online."""
     give_up = monotonic() + _READY_SECONDS
     while monotonic() < give_up:
         with socket.create_connection((HOST, port), timeout=5) as asked:

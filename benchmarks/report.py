@@ -1,4 +1,4 @@
-"""Ratios, medians and verdicts: from samples to rows, without a clock or a terminal."""
+"""Pure functions that turn samples into ratios, medians and verdicts."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from benchmarks.measurement import Sample, Scenario
 
 Verdict = Literal["goal met", "met", "missed", "errors", "not measured"]
 Results = Mapping[Scenario, Sequence[Sample]]
-"""The samples of each scenario, one a round, in the order of the rounds."""
+"""The samples of each scenario, one per round, in round order."""
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """A median, and the smallest and greatest value over the rounds."""
+    """The median, minimum and maximum of a value over all rounds."""
 
     median: float
     least: float
@@ -25,13 +25,13 @@ class Spread:
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
-        """Sum up at least one value."""
+        """Summarize a non-empty sequence of values."""
         return cls(median(values), min(values), max(values))
 
 
 @dataclass(frozen=True, slots=True)
 class BarRow:
-    """A bar and what became of it; ``ratio`` is None where it was not measured."""
+    """The result for one performance target. ``ratio`` is None if it was not measured."""
 
     bar: Bounds
     ratio: Spread | None
@@ -39,7 +39,7 @@ class BarRow:
 
     @property
     def passed(self) -> bool:
-        """Tell whether the floor is met."""
+        """Whether the floor is met."""
         return self.verdict in ("met", "goal met")
 
 
@@ -56,7 +56,7 @@ class ScenarioRow:
 
 
 def ratios(bar: Bar, results: Results) -> list[float]:
-    """Return ours / theirs of each round in which both were measured; a latency of 0 is none."""
+    """Return ours / theirs for each round in which both were measured. A latency of 0 counts as not measured."""
     ours = [getattr(sample, bar.figure) for sample in results.get(bar.ours, ())]
     theirs = [getattr(sample, bar.figure) for sample in results.get(bar.theirs, ())]
     pairs = zip(ours, theirs, strict=False)
@@ -64,13 +64,13 @@ def ratios(bar: Bar, results: Results) -> list[float]:
 
 
 def bar_row(bar: Bar, results: Results) -> BarRow:
-    """Judge one bar by the ratios of its rounds."""
+    """Evaluate one performance target against the ratios of its rounds."""
     errors = any(sample.errors for scenario in (bar.ours, bar.theirs) for sample in results.get(scenario, ()))
     return judge(bar, ratios(bar, results), errors=errors)
 
 
 def judge(bar: Bounds, found: Sequence[float], *, errors: bool) -> BarRow:
-    """Judge a bar by the median of the ratios ``found``; a run with failed operations proves nothing."""
+    """Evaluate a target against the median of the ratios ``found``. A run with failed operations never passes."""
     if not found:
         return BarRow(bar, None, "not measured")
     ratio = Spread.of(found)
@@ -82,12 +82,12 @@ def judge(bar: Bounds, found: Sequence[float], *, errors: bool) -> BarRow:
 
 
 def bar_rows(bars: Iterable[Bar], results: Results) -> list[BarRow]:
-    """Judge all bars, in their order."""
+    """Evaluate all performance targets, in order."""
     return [bar_row(bar, results) for bar in bars]
 
 
 def scenario_rows(results: Results) -> list[ScenarioRow]:
-    """Sum up each scenario that was measured."""
+    """Summarize each scenario that was measured."""
     return [
         ScenarioRow(
             scenario,
@@ -109,7 +109,7 @@ def document(
     rows: Sequence[BarRow],
     skipped: Mapping[str, str],
 ) -> dict[str, object]:
-    """Return the whole report as JSON holds it; ``skipped`` maps a system to why it was not measured."""
+    """Return the whole report for JSON output. ``skipped`` maps each skipped system to the reason."""
     return {
         "machine": dict(machine),
         "settings": dict(settings),
@@ -123,7 +123,7 @@ def document(
 
 
 def bars_document(rows: Sequence[BarRow]) -> list[dict[str, object]]:
-    """Return the bars as JSON holds them."""
+    """Return the results of the performance targets for JSON output."""
     return [
         {
             "name": row.bar.name,

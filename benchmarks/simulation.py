@@ -1,7 +1,8 @@
-"""How fast a simulated world runs: ``python -m benchmarks.simulation``.
+"""``python -m benchmarks.simulation``: measure the speed of the simulator.
 
-Five AP nodes, a client beside each that does 20 operations a second (gets, puts of what was read and one's own, blind
-puts), no faults, one processor core. Prints virtual seconds a real second, best and median of the rounds.
+The simulation runs five AP nodes without faults on one CPU core. Each node has a client that issues 20 operations per
+second: gets, read-modify-write puts and blind puts. The benchmark prints the median and the best number of virtual
+seconds per real second.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ RATE = 20.0
 
 
 def virtual_seconds_a_second(seed: int) -> tuple[float, float]:
-    """Run one world; return its speed and the operations a node and virtual second."""
+    """Simulate one cluster, and return its speed and the operations per node per virtual second."""
     world, recorder = World(NODES, seed=seed, partitions=4), Recorder()
     world.settle()
     ledger, habits = Ledger(), Habits(keys=8, quorum=2)
@@ -37,7 +38,7 @@ def virtual_seconds_a_second(seed: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     prepare()
     speeds: list[float] = []
     for seed in range(ROUNDS):

@@ -1,6 +1,6 @@
-"""``python -m benchmarks.sites``: two data centres of three nodes, 80 ms apart; one is lost under load and returns.
+"""``python -m benchmarks.sites``: measure the outage and recovery of a data centre under load.
 
-``ss`` (iproute2) tells what the connections between them have carried.
+Two data centres have three nodes each and are 80 ms apart. The traffic between them is measured with ``ss`` (iproute2).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _EAST, _WEST = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 _DELAY_MS = 80
 _SAMPLE_STEP = 401
 _AFTER_SECONDS = 70
-"""Until then all copies have been compared with each other."""
+"""By this time after the recovery, anti-entropy has compared all replicas."""
 
 
 def main(
     keys: Annotated[int, typer.Option(min=1, help="So many change while the data centre is lost.")] = 100_000,
     away: Annotated[float, typer.Option(min=5, help="For so many seconds.")] = 600,
 ) -> None:
-    """Measure and print."""
+    """Measure latency and WAN traffic while one of two data centres fails and recovers."""
     with TemporaryCluster(sites=Sites.of({"east": 3, "west": 3}), delay_ms=_DELAY_MS) as cluster:
         with cluster.client("n1", deadline_ms=60_000) as client:
             write_all(client, keys)
@@ -96,7 +96,7 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
 
 
 def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
-    """Say whether a node of the west lacks the last value of one of these keys; reads of one copy repair nothing."""
+    """Return whether a western node lacks the latest value of one of these keys. Reads with r=1 repair nothing."""
     for name in _WEST:
         with cluster.client(name, deadline_ms=60_000) as client:
             for first in range(0, len(numbers), 1000):
@@ -110,7 +110,7 @@ def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
 
 
 def _crossed(cluster: TemporaryCluster) -> int:
-    """Return the bytes that nodes have sent to the other data centre's peer ports on their present connections."""
+    """Return the bytes that nodes have sent to the other data centre's peer ports on their current connections."""
     sent = 0
     for near, far in ((_EAST, _WEST), (_WEST, _EAST)):
         ports = " or ".join(f"dport = :{cluster.nodes[name].peer.rpartition(':')[2]}" for name in far)

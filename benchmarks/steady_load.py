@@ -1,4 +1,4 @@
-"""Gets and puts at a fixed rate, whatever their answers take, beside whatever else a benchmark does to a cluster."""
+"""An open-loop load of gets and puts at a fixed average rate, which runs while a benchmark changes the cluster."""
 
 from __future__ import annotations
 
@@ -25,12 +25,11 @@ _QUIET_SECONDS, _QUIET_SHARE = 12.0, 0.02
 
 
 def key_of(number: int) -> bytes:
-    """Return one of the keys."""
     return b"key-%012d" % number
 
 
 def value_of(number: int, generation: int) -> bytes:
-    """Return what a key holds; it cannot be compressed."""
+    """Return the incompressible value of a key in the given generation."""
     return shake_128(b"%d %d" % (number, generation)).digest(VALUE_BYTES)
 
 
@@ -41,10 +40,10 @@ def write_all(client: Client, keys: int, generation: int = 0) -> None:
 
 
 def wait_for(what: str, is_so: Callable[[], bool]) -> float:
-    """Look once a second; return how long it took.
+    """Poll ``is_so`` once per second until it is true, and return the elapsed seconds.
 
     Raises:
-        BenchmarkError: twenty minutes have passed.
+        BenchmarkError: The wait timed out after twenty minutes.
     """
     begun = monotonic()
     while not is_so():
@@ -55,7 +54,7 @@ def wait_for(what: str, is_so: Callable[[], bool]) -> float:
 
 
 def wait_until_quiet(cluster: TemporaryCluster) -> None:
-    """Wait until the nodes have done what writes leave behind."""
+    """Wait until the nodes have finished the background work that follows writes."""
     pids = [node.pid for node in cluster.nodes.values() if node.pid is not None]
 
     def is_quiet() -> bool:
@@ -68,7 +67,7 @@ def wait_until_quiet(cluster: TemporaryCluster) -> None:
 
 @dataclass(slots=True)
 class Times:
-    """How long operations took, in ms, and how many failed or found nothing."""
+    """Operation latencies in ms, and the number of operations that failed or found no value."""
 
     gets: list[float] = field(default_factory=list[float])
     puts: list[float] = field(default_factory=list[float])
@@ -84,8 +83,8 @@ class Times:
 
 
 def under_load(addresses: Sequence[str], keys: int, work: Callable[[], object], generation: int = 0) -> Times:
-    """Do ``work`` while a client asks for random keys; a tenth of its operations are puts."""
-    # A search for cycles in this process would count as the cluster's time.
+    """Run ``work`` while a client accesses random keys. A tenth of the operations are puts."""
+    # Garbage collection pauses in this process would be measured as cluster latency.
     gc.freeze()
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(work)

@@ -1,4 +1,4 @@
-"""The report as a person reads it."""
+"""The tables of the benchmark report."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _STYLES: dict[Verdict, str] = {
 
 
 def print_scenarios(console: Console, rows: Sequence[ScenarioRow]) -> None:
-    """Print the medians of all closed loops."""
+    """Print the medians of all scenarios."""
     table = Table(title="Closed loops (medians over the rounds)", box=box.SIMPLE, title_justify="left")
     table.add_column("what")
     for name in ("open", "ops/s", "min–max", "p50 ms", "p99 ms", "errors"):
@@ -47,7 +47,7 @@ def print_scenarios(console: Console, rows: Sequence[ScenarioRow]) -> None:
 
 
 def print_bars(console: Console, rows: Sequence[BarRow], *, title: str) -> None:
-    """Print each bar with its ratio, its spread and the verdict."""
+    """Print each performance target with its median ratio, range and verdict."""
     table = Table(title=title, box=box.SIMPLE, title_justify="left")
     table.add_column("ratio")
     for name in ("median", "min–max", "floor", "goal"):

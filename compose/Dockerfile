@@ -4,7 +4,7 @@ FROM docker.io/library/python:3.11-slim AS build
 ARG EXTRAS=speed
 WORKDIR /source
 COPY . .
-# The lock holds the development tools too, so it only says which versions are taken.
+# The lock file also lists the development tools, so it is used only as a version constraint.
 RUN sed '/^ /d; s/ *\\$//' requirements.lock > /versions.txt \
     && python -m venv /opt/kvbus \
     && /opt/kvbus/bin/pip install --no-cache-dir --constraint /versions.txt ".[$EXTRAS]"
@@ -17,7 +17,7 @@ ENV PATH=/opt/kvbus/bin:$PATH
 USER 10001
 VOLUME /data
 EXPOSE 7400 7401 7402 7403
-# Docker passes the proxy of its configuration on; that one cannot reach this container's loopback.
+# Bypass any proxy from Docker's configuration, because it cannot reach this container's loopback interface.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s \
     CMD ["python", "-c", "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:7403/readyz', timeout=4)"]
 ENTRYPOINT ["entrypoint.sh"]

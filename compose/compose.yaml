@@ -1,14 +1,14 @@
 name: kvbus
 
 x-node: &node
-  # n1 builds it for all, and no registry has it.
+  # The n1 service builds this image for all services. It is not in any registry.
   image: kvbus
   pull_policy: never
   init: true
   restart: unless-stopped
-  # A stop finishes what is under way.
+  # A node finishes the requests in flight before it stops.
   stop_grace_period: 30s
-  # The image's own, which images that Podman builds do not have.
+  # This repeats the Dockerfile's health check, which is missing from images that Podman builds.
   healthcheck:
     test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:7403/readyz', timeout=4)"]
     interval: 5s
@@ -17,15 +17,15 @@ x-node: &node
 
 x-settings: &settings
   KVBUS_CLUSTER__NAME: compose
-  # Volumes that were made without this line go on without it.
+  # This setting has no effect on volumes that were created without it.
   KVBUS_CLUSTER__RAFT_GROUPS: 8
   KVBUS_LISTEN__CLIENT: tcp://0.0.0.0:7400
   KVBUS_LISTEN__PEER: tcp://0.0.0.0:7401
   KVBUS_LISTEN__GOSSIP: tcp://0.0.0.0:7402
   KVBUS_LISTEN__HTTP: 0.0.0.0:7403
-  # Plain text, so that no port below is published beyond this machine.
+  # Traffic is not encrypted, so the ports below are published only on the loopback interface.
   KVBUS_SECURITY__INSECURE: "true"
-  # For the commands in the container.
+  # The addresses for kvbus commands that run in the container.
   KVBUS_CONNECT: n1:7400,n2:7400,n3:7400
 
 x-first-members: &first-members
@@ -57,7 +57,7 @@ services:
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7423:7403"]
     volumes: ["n3:/data"]
 
-  # Joins the others while they serve.
+  # This node joins the running cluster.
   n4:
     <<: *node
     profiles: [fourth]
@@ -69,17 +69,17 @@ services:
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:7433:7403"]
     volumes: ["n4:/data"]
 
-  # Some hundred reads and writes a second, so that there is something to see.
+  # Generates on the order of a hundred reads and writes per second, so that the dashboards have data to show.
   traffic:
     <<: *node
     profiles: [monitoring]
     depends_on:
       n1: { condition: service_healthy }
-    # The nodes' asks a node. Without any, "up --wait" of some versions of Compose fails.
+    # The inherited health check needs a node. Without a health check, "up --wait" fails in some Compose versions.
     healthcheck: { test: [CMD, "true"] }
     entrypoint: [python, /traffic.py]
     command: ["kvbus://n1,n2,n3"]
-    # z: SELinux lets containers read it.
+    # The z option lets containers read the file under SELinux.
     volumes: ["./traffic.py:/traffic.py:ro,z"]
 
   prometheus:
@@ -103,7 +103,7 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
-      # Docker may pass a proxy on.
+      # Bypass any proxy from Docker's configuration.
       NO_PROXY: prometheus
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
     volumes:

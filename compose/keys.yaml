@@ -1,4 +1,4 @@
-# The same nodes with keys, which the first start makes (docs/KEYS.md), in a volume of their own:
+# Runs the nodes as a secured cluster (docs/KEYS.md). The first start generates the credentials in a separate volume.
 # docker compose -f compose/compose.yaml -f compose/keys.yaml up --detach --wait
 x-locked: &locked
   depends_on:

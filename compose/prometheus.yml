@@ -7,5 +7,5 @@ rule_files:
 scrape_configs:
   - job_name: kvbus
     static_configs:
-      # n4 is there only if somebody has started it.
+      # n4 is optional and responds only if it has been started.
       - targets: ["n1:7403", "n2:7403", "n3:7403", "n4:7403"]

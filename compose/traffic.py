@@ -1,4 +1,4 @@
-"""Read and write a thousand keys of the cluster kvbus://HOST,… at random, for ever, for dashboards to show."""
+"""Generate traffic for the dashboards: endlessly read and write 1,000 random keys at the URL kvbus://HOST,…."""
 
 import sys
 from random import randrange

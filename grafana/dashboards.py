@@ -1,4 +1,4 @@
-"""The Grafana dashboards. ``make dashboards`` writes them as JSON into the folder beside this file."""
+"""The Grafana dashboards. ``make dashboards`` writes them as JSON files to ``grafana/dashboards/``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SAID = 'kvbus_gossip_status{status="suspect"} + ignoring(status) 2 * kvbus_goss
 
 
 def overview() -> Dashboard:
-    """Return what to look at first."""
+    """Build the dashboard for overall cluster health."""
     return board(
         "overview",
         "Overview",
@@ -112,7 +112,7 @@ def overview() -> Dashboard:
 
 
 def quorum_latency() -> Dashboard:
-    """Return how long reads and writes take, and what they wait for."""
+    """Build the dashboard for read and write latency and its causes."""
     return board(
         "quorum-latency",
         "Quorum latency",
@@ -145,7 +145,7 @@ def quorum_latency() -> Dashboard:
 
 
 def repairs() -> Dashboard:
-    """Return what copies lack, and what is done about it."""
+    """Build the dashboard for hinted handoff, repair and rebalancing."""
     return board(
         "repairs",
         "Repairs and hand-off",
@@ -211,7 +211,7 @@ def repairs() -> Dashboard:
 
 
 def _moves() -> list[timeseries.Panel]:
-    """Return a row about members that come and go."""
+    """Return the row of panels for membership changes."""
     return [
         graph(
             "Replicas to move",
@@ -227,7 +227,7 @@ def _moves() -> list[timeseries.Panel]:
 
 
 def storage() -> Dashboard:
-    """Return how disks and the storage engine keep up."""
+    """Build the dashboard for the disks and the storage engine."""
     return board(
         "storage",
         "Storage",
@@ -292,7 +292,7 @@ def storage() -> Dashboard:
 
 
 def raft() -> Dashboard:
-    """Return whether CP keyspaces have their majorities."""
+    """Build the dashboard for the Raft groups of CP keyspaces."""
     return board(
         "raft",
         "Raft",

@@ -1,4 +1,4 @@
-"""How the panels of all dashboards look, and the queries that they make of short expressions."""
+"""Builders for the panels of all dashboards, and the expansion of abbreviated PromQL expressions."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from grafana_foundation_sdk.models import dashboard as model
 
 _Panel = TypeVar("_Panel", timeseries.Panel, stat.Panel, statetimeline.Panel)
 PROMETHEUS = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
-# Of several that a Grafana may have, the one of provisioning/datasources; its name is its uid, too.
+# Select the data source from provisioning/datasources by default. Its name is also its uid.
 _DATA_SOURCE = model.VariableOption(selected=True, text="kvbus", value="kvbus")
 _CHOSEN = 'job=~"$job", instance=~"$instance"'
-# kvbus autoscale is no node of the cluster, but says which one it is for.
+# kvbus autoscale is not a node, so its metrics are selected by their cluster label.
 _OF_AUTOSCALE = 'cluster="$cluster"'
 _METRIC = re.compile(r"\b(kvbus_\w+)(?:\{([^}]*)\})?")
 
 
 def expression(short: str) -> str:
-    """Return PromQL for the chosen jobs and instances; ``[rate]`` stands for Grafana's interval for rates."""
+    """Restrict an expression to the selected jobs and instances, and expand ``[rate]`` to Grafana's rate interval."""
 
     def chosen(found: re.Match[str]) -> str:
         which = _OF_AUTOSCALE if found[1].startswith("kvbus_autoscale_") else _CHOSEN
@@ -31,7 +31,7 @@ def expression(short: str) -> str:
 
 
 def quantile(share: float, metric: str, by: str = "") -> str:
-    """Return the expression for a share of a histogram, such as 0.99, for each value of the label ``by``."""
+    """Return the expression for a histogram quantile, such as 0.99, grouped by the label ``by``."""
     by = f"{by}, " if by else ""
     name, brace, labels = metric.partition("{")
     return f"histogram_quantile({share:g}, sum by ({by}le) (rate({name}_bucket{brace}{labels}[rate])))"
@@ -51,7 +51,7 @@ def graph(
     width: int = 12,
     stacked: bool = False,
 ) -> timeseries.Panel:
-    """Draw lines over time; ``queries`` maps each legend, which may name labels as ``{{op}}``, to its expression."""
+    """Build a time series panel. ``queries`` maps each legend, which may use labels like ``{{op}}``, to a query."""
     panel = (
         timeseries.Panel()
         .line_width(1)
@@ -80,7 +80,7 @@ def number(
     warn: float | None = None,
     alarm: float | None = None,
 ) -> stat.Panel:
-    """Show the last value, yellow from ``warn`` on and red from ``alarm`` on."""
+    """Build a panel that shows the latest value. It turns yellow at ``warn`` and red at ``alarm``."""
     panel = (
         stat.Panel()
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
@@ -93,7 +93,7 @@ def number(
 
 
 def states(title: str, description: str, queries: Mapping[str, str], **colors: str) -> statetimeline.Panel:
-    """Draw a bar for each series; ``colors`` names the values from 0 on, and gives each its color."""
+    """Build a state timeline with one bar per series. ``colors`` gives the name and colour of states 0, 1, …."""
     options = {
         str(value): model.ValueMappingResult(text=text, color=color, index=value)
         for value, (text, color) in enumerate(colors.items())
@@ -121,7 +121,7 @@ def states(title: str, description: str, queries: Mapping[str, str], **colors: s
 def board(
     uid: str, title: str, description: str, *panels: timeseries.Panel | stat.Panel | statetimeline.Panel
 ) -> model.Dashboard:
-    """Put panels into a dashboard, row by row, with variables to choose from and links to the others."""
+    """Build a dashboard from panels, row by row, with template variables and links to the other dashboards."""
     made = (
         dashboard.Dashboard(f"kvbus / {title}")
         .uid(f"kvbus-{uid}")
@@ -142,7 +142,7 @@ def board(
             dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus").current(_DATA_SOURCE)
         )
         .with_variable(_choice("job", "Job", "label_values(kvbus_build_info, job)").all_value(".*"))
-        # Sums and members' names are those of one cluster, so all instances are all of its instances.
+        # Sums and member names are meaningful only within one cluster, so "All" selects the instances of one cluster.
         .with_variable(_variable("cluster", "Cluster", 'label_values(kvbus_build_info{job=~"$job"}, cluster)'))
         .with_variable(
             _choice("instance", "Instance", 'label_values(kvbus_build_info{job=~"$job", cluster="$cluster"}, instance)')
@@ -151,7 +151,7 @@ def board(
     for index, panel in enumerate(panels, 1):
         made.with_panel(panel.id(index))
     whole = made.build()
-    whole.schema_version = 36  # Grafana 11 to 13 read it.
+    whole.schema_version = 36  # Grafana 11 to 13 can read this version.
     return whole
 
 
@@ -183,6 +183,6 @@ def _variable(name: str, label: str, query: str) -> dashboard.QueryVariable:
 
 
 def _choice(name: str, label: str, query: str) -> dashboard.QueryVariable:
-    """Let several values be chosen, or all."""
+    """Build a variable that allows several values or "All"."""
     everything = model.VariableOption(selected=True, text="All", value="$__all")
     return _variable(name, label, query).multi(True).include_all(True).current(everything)

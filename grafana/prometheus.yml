@@ -1,4 +1,5 @@
-# Scrapes the cluster that `kvbus cluster up` starts with its usual ports; list the http addresses of yours instead.
+# Scrapes the cluster that `kvbus cluster up` starts on its default ports.
+# For another cluster, list the http addresses of its nodes as targets.
 #   prometheus --config.file=grafana/prometheus.yml
 global:
   scrape_interval: 15s

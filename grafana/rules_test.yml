@@ -1,10 +1,10 @@
-# promtool test rules grafana/rules_test.yml: each alert fires when it should, and not before or beside it. Nodes whose
-# kvbus_build_info names no cluster are those of earlier versions.
+# promtool test rules grafana/rules_test.yml: checks that each alert fires when it should, not earlier, and without
+# other alerts. Nodes whose kvbus_build_info has no cluster label represent earlier versions.
 rule_files: [rules/kvbus.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: nobody answers
+  - name: no node responds
     interval: 1m
     input_series: [{ series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1 1 stale" }]
     promql_expr_test:
@@ -13,7 +13,7 @@ tests:
         expr: ALERTS{alertstate="firing"}
         exp_samples: [{ labels: 'ALERTS{alertname="KvbusNoNodeAnswers", alertstate="firing", severity="critical"}', value: 1 }]
 
-  - name: one Raft group has no leader, of another one a member has no link to it
+  - name: one Raft group has no leader, and a member of another group has no link to its leader
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x20" }
@@ -42,7 +42,7 @@ tests:
       - { series: 'kvbus_member_state{job="kv", instance="n1", member="n2", state="down"}', values: "0 0 1x5 0x5" }
       - { series: 'kvbus_member_state{job="kv", instance="n2", member="n2", state="down"}', values: "0 0 stale _x4 0x5" }
       - { series: 'kvbus_member_state{job="kv", instance="n3", member="n2", state="down"}', values: "0 0 1x5 0x5" }
-      # Copies that wait for a member which is down are no alert of their own.
+      # Hints for a member that is down do not raise a separate alert.
       - { series: 'kvbus_hints_pending{job="kv", instance="n1"}', values: "0 0 7x5 0x5" }
     promql_expr_test:
       - { eval_time: 2m, expr: 'ALERTS{alertstate="firing"}' }
@@ -53,7 +53,7 @@ tests:
             value: 1
       - { eval_time: 9m, expr: ALERTS }
 
-  - name: a member is cut off, and its peers say so
+  - name: a member is isolated by a network partition, and its peers report it
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x20" }
@@ -74,7 +74,7 @@ tests:
         expr: sum by (alertname, member) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusMemberDown", member="n2"}', value: 1 }]
 
-  - name: a link is cut between members that both run
+  - name: a link is down between two running members
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x20" }
@@ -92,7 +92,7 @@ tests:
               member="n2", state="down"}
             value: 1
 
-  - name: demands are missed, operations shed, syncs slow, jobs missed
+  - name: strict quorums fail, load is shed, fsyncs are slow and jobs are missed
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x40" }
@@ -120,7 +120,7 @@ tests:
           - { labels: '{alertname="KvbusSlowDiskSyncs", job="kv", instance="n1"}', value: 1 }
           - { labels: '{alertname="KvbusJobsMissed", job="kv", instance="n1"}', value: 1 }
 
-  - name: a node's storage is in need
+  - name: a node has storage problems
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x40" }
@@ -145,7 +145,7 @@ tests:
           - { labels: '{alertname="KvbusMaintenanceFails", instance="n1"}', value: 1 }
           - { labels: '{alertname="KvbusCompactionBehind", instance="n1"}', value: 1 }
 
-  - name: jobs fail on a node whose engine counts no maintenance
+  - name: jobs fail on a node whose engine has no maintenance metrics
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x40" }
@@ -155,7 +155,7 @@ tests:
         expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusMaintenanceFails", instance="n1"}', value: 1 }]
 
-  - name: of two clusters one has data on their way for an hour, and a node of the other one is cut off
+  - name: one cluster rebalances for an hour, and a node of another cluster is isolated
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1x70" }
@@ -172,7 +172,7 @@ tests:
         expr: sum by (alertname, cluster) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusMovingForLong", cluster="blue"}', value: 1 }]
 
-  - name: copies stay where they are though all members are up
+  - name: hinted handoff makes no progress although all members are up
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x70" }
@@ -189,7 +189,7 @@ tests:
           - { labels: '{alertname="KvbusCopiesNotHandedOver", instance="n1"}', value: 1 }
           - { labels: '{alertname="KvbusFillingForLong", instance="n2"}', value: 1 }
 
-  - name: of two clusters in one job one has a dead member, the other a cut link
+  - name: one cluster has a dead member, and another cluster in the same job has a link down
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1x40" }
@@ -222,7 +222,7 @@ tests:
           - { labels: '{alertname="KvbusMemberDown", cluster="green"}', value: 1 }
           - { labels: '{alertname="KvbusCopiesNotHandedOver", cluster="blue"}', value: 1 }
 
-  - name: of two clusters in one job the smaller one misses demands
+  - name: strict quorums fail in the smaller of two clusters in one job
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1x40" }
@@ -241,7 +241,7 @@ tests:
           - { labels: '{cluster="blue"}', value: 1000 }
           - { labels: '{cluster="green"}', value: 1 }
 
-  - name: of two clusters in one job one dies as a whole, hours before its targets are taken away
+  - name: one of two clusters in a job fails completely, hours before its targets are removed
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1x400" }
@@ -259,7 +259,7 @@ tests:
             value: 1
       - { eval_time: 305m, expr: ALERTS }
 
-  - name: another cluster takes the ports of one that has ended
+  - name: a new cluster reuses the ports of a stopped cluster
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="old"}', values: "1 1 stale" }
@@ -271,7 +271,7 @@ tests:
     promql_expr_test:
       - { eval_time: 30m, expr: ALERTS }
 
-  - name: somebody without the cluster's key
+  - name: a process connects without the cluster's credentials
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x20" }

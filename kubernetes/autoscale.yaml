@@ -39,7 +39,7 @@ metadata:
   labels: { app: kvbus-autoscale }
 spec:
   replicas: 1
-  # Two of them would take steps at the same time.
+  # Never run two autoscalers, because they would scale the cluster concurrently.
   strategy: { type: Recreate }
   selector:
     matchLabels: { app: kvbus-autoscale }

@@ -1,7 +1,8 @@
 # Three initial nodes and the nodes that join later, each with its own volume. See docs/KUBERNETES.md.
 # Apply this file with apply.sh, which keeps the current number of pods, and before autoscale.yaml.
-# With keys, if there are some (docs/KEYS.md): kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
-# Without them all is plain text: let a NetworkPolicy say who may connect.
+# To secure the cluster, create credentials (docs/KEYS.md):
+#   kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
+# Without credentials, traffic is not encrypted. Use a NetworkPolicy to restrict who may connect.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,9 +37,9 @@ spec:
   serviceName: kvbus
   # Do not delete this line: kubectl apply would then scale an existing cluster down to one pod.
   replicas: 3
-  # The first ones wait for each other.
+  # The initial members wait for each other, so they must start in parallel.
   podManagementPolicy: Parallel
-  # Kubernetes cannot tell whether a node has left the cluster, so it must never delete a volume.
+  # Kubernetes does not know whether a node has left the cluster, so it must never delete a volume.
   persistentVolumeClaimRetentionPolicy: { whenScaled: Retain, whenDeleted: Retain }
   selector:
     matchLabels: { app: kvbus }
@@ -48,7 +49,7 @@ spec:
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # A stop finishes what is under way.
+      # A node finishes the requests in flight before it stops.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -110,7 +111,7 @@ spec:
             - { name: peer, containerPort: 7401 }
             - { name: gossip, containerPort: 7402 }
             - { name: http, containerPort: 7403 }
-          # The load that kvbus autoscale goes by is a share of one whole processor.
+          # kvbus autoscale measures load as a fraction of one full CPU core.
           resources:
             requests: { cpu: "1", memory: 1Gi }
           startupProbe:

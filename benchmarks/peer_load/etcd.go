@@ -1,4 +1,4 @@
-// etcd: get is linearizable. Needs the packages golang-go and golang-etcd-server-dev of Debian.
+// The etcd client. Gets are linearizable. It needs the Debian packages golang-go and golang-etcd-server-dev.
 package main
 
 import (
@@ -9,15 +9,15 @@ import (
 	"go.etcd.io/etcd/clientv3"
 )
 
-// More connections than this gain nothing on a small machine; fewer make one gRPC stream the bottleneck.
+// More connections do not help on a small machine. With fewer, a single gRPC stream becomes the bottleneck.
 const maxConnections = 8
 
-// etcd refuses transactions of more than 128 operations.
+// etcd rejects transactions of more than 128 operations.
 const fillBatch = 100
 
 const fillLimit = 2 * time.Minute
 
-// leaderFirst puts the leader's endpoint in front, so that a single client does not pay for a hop to it.
+// leaderFirst puts the leader's endpoint first, so that a single client avoids an extra hop to the leader.
 func leaderFirst(ctx context.Context, client *clientv3.Client, endpoints []string) []string {
 	for at, endpoint := range endpoints {
 		status, err := client.Status(ctx, endpoint)

@@ -1,9 +1,9 @@
-// A closed loop: each worker has one request open and sends the next one when it is answered.
+// A closed-loop load generator. Each worker has one request in flight and sends the next one after the reply.
 //
 //	LOAD -addresses HOST:PORT,... -op put|get|fill -clients N -seconds S -warmup S -keys N -value BYTES
 //
-// fill writes every key once. One JSON line goes to standard output. Build this file together with the one of the
-// system to drive: go build loop.go etcd.go
+// fill writes every key once. The program prints one JSON line to standard output. Build this file together with the
+// client for the system under test: go build loop.go etcd.go
 package main
 
 import (
@@ -21,7 +21,7 @@ import (
 
 const grace = 10 * time.Second
 
-// ask does one operation on a key and returns when it is answered.
+// ask performs one operation on a key and waits for the reply.
 type ask func(key string) error
 
 type worker struct {
@@ -105,7 +105,7 @@ func main() {
 		fail("-op", fmt.Errorf("%q is none of put, get, fill", *op))
 	}
 	length := time.Duration((*warmup + *seconds) * float64(time.Second))
-	// An absent server must not hang the run.
+	// An unresponsive server must not hang the run.
 	time.AfterFunc(length+grace, func() { fail("waiting", errors.New("no answer in time")) })
 	asks := connect(addresses, *op, *clients, value)
 	until := time.Now().Add(length)

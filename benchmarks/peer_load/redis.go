@@ -1,5 +1,5 @@
-// Redis: every worker has a connection of its own and sends SET and WAIT 1 together, so that a put counts once the
-// primary has logged it and one replica has it. Needs nothing but Go's standard library.
+// The Redis client. Each worker has its own connection and pipelines SET and WAIT 1, so a put completes when the
+// primary has logged it and one replica has it. It needs only Go's standard library.
 package main
 
 import (
@@ -32,7 +32,7 @@ func dial(address string) *connection {
 	return &connection{socket, bufio.NewReader(socket)}
 }
 
-// command writes one command as RESP does: an array of bulk strings.
+// command encodes one command in RESP, as an array of bulk strings.
 func command(parts ...string) string {
 	var text strings.Builder
 	fmt.Fprintf(&text, "*%d\r\n", len(parts))
@@ -50,7 +50,7 @@ func (c *connection) send(text string) error {
 	return err
 }
 
-// reply reads one simple string, integer or bulk string; absent tells a missing key.
+// reply reads one simple string, integer or bulk string. absent is true for a missing key.
 func (c *connection) reply() (text string, absent bool, err error) {
 	line, err := c.reader.ReadString('\n')
 	if err != nil {

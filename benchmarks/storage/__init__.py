@@ -1,1 +1,1 @@
-"""The storage benchmark: ``python -m benchmarks.storage`` measures the engine beside other embedded stores."""
+"""The storage benchmark: ``python -m benchmarks.storage`` compares the engine with other embedded stores."""

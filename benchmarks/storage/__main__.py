@@ -1,4 +1,4 @@
-"""``python -m benchmarks.storage``: our engine beside other embedded stores, in interleaved rounds; ratios and bars."""
+"""``python -m benchmarks.storage``: compare the LSM engine with other embedded stores in interleaved rounds."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _NOTES = (
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Plan:
-    """What to measure."""
+    """The stores, workloads and number of rounds to measure."""
 
     quick: bool
     systems: Sequence[System]
@@ -52,7 +52,7 @@ class Plan:
 
     @classmethod
     def choose(cls, only: Sequence[str], *, quick: bool, rounds: int | None) -> Plan:
-        """Keep what is wanted (``only``, empty for all) and installed."""
+        """Select the stores in ``only`` that are installed. An empty ``only`` selects all installed stores."""
         unknown = [name for name in only if name not in SYSTEMS]
         if unknown:
             raise typer.BadParameter(f"there is no store {', '.join(unknown)}; stores: {', '.join(SYSTEMS)}")
@@ -80,9 +80,9 @@ def main(
     ] = CHECKOUT / ".bench",
     check: Annotated[bool, typer.Option("--check", help="Exit with 1 unless every floor is met.")] = False,
 ) -> None:
-    """Measure our engine beside its peers. Peers that are not installed are named and skipped."""
+    """Compare the kvbus engine with other embedded stores. Stores that are not installed are listed and skipped."""
     plan = Plan.choose(only or [], quick=quick, rounds=rounds)
-    # A pipe has no width of its own, and 80 columns would fold the tables.
+    # A pipe has no width, and the default of 80 columns would wrap the tables.
     console = Console(width=None if sys.stdout.isatty() else _TERMINAL_COLUMNS)
     progress = Console(stderr=True)
     signal.signal(signal.SIGTERM, _terminated)

@@ -1,4 +1,4 @@
-"""The bars that our engine must pass: ratios of two figures of one round."""
+"""The performance targets ("bars") of the LSM engine. Each is a ratio of two measurements from the same round."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from benchmarks.storage.figures import Cell, Figures, Phase
 from benchmarks.storage.store import StoreName
 
 Results = Mapping[Cell, Sequence[Figures]]
-"""The figures of each cell, one a round, in the order of the rounds."""
+"""The measurements of each cell, one per round, in round order."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StorageBar(Bounds):
-    """The bounds of ``figure of ours / figure of theirs``."""
+    """A performance target for ``figure`` in the cell ``ours``, divided by ``figure`` in ``theirs``."""
 
     ours: Cell
     theirs: Cell
@@ -47,7 +47,7 @@ BARS = (
 
 
 def bar_row(bar: StorageBar, results: Results) -> BarRow:
-    """Judge one bar; rounds that only one side has do not count."""
+    """Evaluate one performance target. Rounds in which only one side was measured are ignored."""
     ours, theirs = results.get(bar.ours, ()), results.get(bar.theirs, ())
     pairs = zip(ours, theirs, strict=False)
     found = [getattr(mine, bar.figure) / getattr(other, bar.figure) for mine, other in pairs]

@@ -1,4 +1,7 @@
-"""Our engine, driven as a node drives it: results between commits, flushes and compactions looked for once a second."""
+"""The LSM engine under test, driven as a node drives it.
+
+Worker results are collected between commits. Once per second, the driver checks whether a flush or compaction is due.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _ITEM_BYTES = 4
 
 
 class EngineStore:
-    """A :class:`~benchmarks.storage.store.Store` over the log-structured engine and a worker process."""
+    """A :class:`~benchmarks.storage.store.Store` that uses the LSM engine and a worker process."""
 
     def __init__(self, folder: Path, workload: Workload, *, memory_bytes: int = MEMORY_BYTES) -> None:
         self._quiet_seconds = workload.quiet_seconds
@@ -35,12 +38,12 @@ class EngineStore:
         self._look_at = monotonic() + _LOOK_SECONDS
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Write one batch, and do what a node does between two commits."""
+        """Write one batch, and then run the maintenance that a node runs between commits."""
         self.write(keys, values)
         self.tend()
 
     def write(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Write one batch, after a rest where the engine asks its writers for one."""
+        """Write one batch. If the engine is throttling writes, pause first."""
         engine = self.engine
         if engine.rest_seconds:
             sleep(engine.rest_seconds)
@@ -54,13 +57,12 @@ class EngineStore:
         )
 
     def tend(self) -> None:
-        """Do what a node does between two commits."""
+        """Collect worker results and start any due flush or compaction, as a node does between commits."""
         self.worker.poll()
         if monotonic() >= self._look_at:
             self._look()
 
     def scan(self) -> int:
-        """Go through everything in order."""
         return sum(1 for _ in self.engine.scan(b"", _LAST_KEY))
 
     def settle(self) -> None:
@@ -79,7 +81,7 @@ class EngineStore:
         return self.worker.process_ids()
 
     def own_written_bytes(self) -> int | None:
-        """Return log records without the log's fill, flushed and compacted tables."""
+        """Return the bytes written as log records (without preallocation), by flushes and by compactions."""
         stats = self.engine.stats()
         return self._log_bytes + stats["flushed_bytes"] + stats["compacted_bytes"]
 

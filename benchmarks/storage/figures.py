@@ -1,4 +1,4 @@
-"""What one trial measures, and how it travels from the process that ran it."""
+"""The results of a storage trial, and their JSON encoding for the parent process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PHASES: tuple[Phase, ...] = get_args(Phase)
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One figure's place: a store, what it did, and with what."""
+    """The key of a measurement: the store, the phase and the workload's parameters."""
 
     store: StoreName
     phase: Phase
@@ -26,8 +26,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """Keys a second; of puts also how long a batch took: percentiles and the worst one. ``errors`` counts wrong
-    answers."""
+    """Throughput in keys per second and, for puts, batch latencies. ``errors`` counts incorrect results."""
 
     keys_per_second: float
     p50_us: float = 0.0
@@ -37,7 +36,7 @@ class Figures:
 
     @classmethod
     def of(cls, latencies_us: Sequence[float], keys: int, seconds: float) -> Figures:
-        """Sum up the latencies of batches, at least one, that wrote ``keys`` keys within ``seconds``."""
+        """Summarize the latencies of one or more batches that wrote ``keys`` keys in ``seconds``."""
         ordered = sorted(latencies_us)
         count = len(ordered)
         return cls(keys / seconds, ordered[count // 2], ordered[count * 99 // 100], ordered[-1])
@@ -45,11 +44,11 @@ class Figures:
 
 @dataclass(frozen=True, slots=True)
 class Amplification:
-    """Bytes for each byte of keys and values, and the seconds until the store had settled after its puts.
+    """Write and space amplification per byte of keys and values, and the time to settle after the puts.
 
-    ``written`` is what the kernel counted in calls that write, before a compaction of everything was asked for;
-    ``own_written`` the store's own count of the same, ``stored`` what its files take after that compaction. None: not
-    told.
+    ``written`` is the kernel's count of bytes passed to write calls before the full compaction. ``own_written`` is the
+    store's own count of the same bytes. Either is None if it is not reported. ``stored`` is the disk usage after the
+    full compaction.
     """
 
     written: float | None
@@ -60,7 +59,7 @@ class Amplification:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """What one process found out about one store."""
+    """The results of one trial of one store."""
 
     phases: dict[Phase, Figures] = field(default_factory=dict[Phase, Figures])
     amplification: Amplification | None = None

@@ -1,4 +1,4 @@
-"""Other embedded stores. Their libraries are optional and looked up by name, so that nothing else needs them."""
+"""Adapters for other embedded stores. Their libraries are optional and are imported only when a store is opened."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from benchmarks.storage.workload import Workload
 
 _BLOOM_BITS = 10
 _MAP_BYTES = 8 << 30
-# Longer rows of a table without row numbers spill over to pages of their own. Source: sqlite.org/withoutrowid.html.
+# Longer rows of a WITHOUT ROWID table spill onto overflow pages. Source: sqlite.org/withoutrowid.html.
 _LONG_ROW_BYTES = 200
 _sync_data = getattr(os, "fdatasync", os.fsync)
 
 
 class _Peer:
-    """What most peers have in common: nothing in the background, nobody else who writes, no count of their own."""
+    """Defaults for a store that has no background work, no helper processes and no count of written bytes."""
 
     def settle(self) -> None:
         """Do nothing."""
@@ -29,16 +29,14 @@ class _Peer:
         """Do nothing."""
 
     def other_processes(self) -> list[int]:
-        """Return none."""
         return []
 
     def own_written_bytes(self) -> int | None:
-        """Return nothing."""
         return None
 
 
 class AppendStore(_Peer):
-    """The least that a put can cost: the bytes of keys and values at the end of one file."""
+    """The lower bound for the cost of a put: appending the keys and values to a single file."""
 
     def __init__(self, folder: Path, workload: Workload) -> None:
         self._file = os.open(folder / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -51,11 +49,11 @@ class AppendStore(_Peer):
             _sync_data(self._file)
 
     def get(self, key: bytes) -> bytes | None:
-        """Find nothing."""
+        """Return None, because this store does not support reads."""
         return None
 
     def scan(self) -> int:
-        """Find nothing."""
+        """Return 0, because this store does not support reads."""
         return 0
 
     def close(self) -> None:
@@ -82,12 +80,11 @@ class LevelStore(_Peer):
                 put(key, value)
 
     def scan(self) -> int:
-        """Go through everything in order."""
         with self._db.iterator() as items:
             return sum(1 for _ in items)
 
     def settle(self) -> None:
-        """Wait until its statistics of compactions stand still; it has no other sign."""
+        """Wait until the compaction statistics stop changing. LevelDB has no other sign that it is idle."""
         wait_until_quiet(self._changed, self._quiet_seconds)
 
     def compact(self) -> None:
@@ -140,7 +137,6 @@ class RocksStore(_Peer):
         self._db.write(batch, self._how)
 
     def scan(self) -> int:
-        """Go through everything in order."""
         return sum(1 for _ in self._db.items())
 
     def settle(self) -> None:
@@ -162,7 +158,7 @@ class RocksStore(_Peer):
 
 
 class LmdbStore(_Peer):
-    """LMDB: a B-tree in a mapped file, one write transaction a batch."""
+    """LMDB, a B-tree in a memory-mapped file, with one write transaction per batch."""
 
     def __init__(self, folder: Path, workload: Workload) -> None:
         lmdb = import_module("lmdb")
@@ -176,12 +172,11 @@ class LmdbStore(_Peer):
             change.cursor().putmulti(zip(keys, values, strict=True))
 
     def get(self, key: bytes) -> bytes | None:
-        """Read in a transaction of its own, which is what sees the newest value."""
+        """Read in a new transaction, because only a new transaction sees the latest value."""
         with self._db.begin() as view:
             return cast("bytes | None", view.get(key))
 
     def scan(self) -> int:
-        """Go through everything in order."""
         with self._db.begin() as view:
             return sum(1 for _ in view.cursor())
 
@@ -191,7 +186,7 @@ class LmdbStore(_Peer):
 
 
 class SqliteStore(_Peer):
-    """SQLite: its log in WAL mode, one transaction a batch, a table without row numbers where rows are short."""
+    """SQLite in WAL mode, with one transaction per batch. Short rows use a WITHOUT ROWID table."""
 
     def __init__(self, folder: Path, workload: Workload) -> None:
         self._db = sqlite3.connect(folder / "db", isolation_level=None)
@@ -212,11 +207,10 @@ class SqliteStore(_Peer):
         return None if row is None else cast("bytes", row[0])
 
     def scan(self) -> int:
-        """Go through everything in order."""
         return sum(1 for _ in self._db.execute("SELECT key, value FROM data ORDER BY key"))
 
     def compact(self) -> None:
-        """Move the log into the table, and write the table anew."""
+        """Rebuild the database with VACUUM, and checkpoint the write-ahead log."""
         self._db.execute("VACUUM")
         self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 

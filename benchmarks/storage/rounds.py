@@ -1,4 +1,4 @@
-"""Interleaved rounds: each trial in a process and a folder of its own, one after the other."""
+"""The runner for interleaved rounds. Trials run sequentially, each in its own process and directory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from benchmarks.storage.trial import WORKLOAD
 from benchmarks.storage.workload import Workload
 
 PEER_ROUNDS = 3
-"""Rounds that all stores take part in. A median of three is a weak judge: what the bars compare has further ones."""
+"""The number of rounds for all stores. A median of three is noisy, so trials that a target uses get more rounds."""
 
 _TRIAL_SECONDS = 900.0
 _MOST_TRIES = 2
@@ -30,9 +30,10 @@ Say = Callable[[str], None]
 
 @dataclass(slots=True)
 class Run:
-    """What a run has found, round by round; ``disturbed`` counts the trials that do not count.
+    """The results of a run, round by round.
 
-    ``rounds`` counts those that are complete. ``loads`` are the machine's load averages before each trial.
+    ``loads`` holds the machine's load average before each trial. ``disturbed`` is the number of trials that were
+    discarded because of CPU steal. ``rounds`` is the number of completed rounds.
     """
 
     figures: dict[Cell, list[Figures]] = field(default_factory=dict[Cell, list[Figures]])
@@ -43,10 +44,10 @@ class Run:
 
 
 def trials_of(number: int, systems: Sequence[System], workloads: Sequence[Workload]) -> list[tuple[System, Workload]]:
-    """Return the trials of round ``number``, counted from 0.
+    """Return the trials of the round with the zero-based index ``number``.
 
-    Stores that are compared follow each other; every other round goes backwards, so that what drifts does not favour
-    who comes first.
+    Stores that are compared run consecutively. Every other round runs in reverse order, so that drift does not favour
+    the first store.
     """
     compared = {(cell.store, cell.value_bytes, cell.synced) for bar in BARS for cell in (bar.ours, bar.theirs)}
     trials = [
@@ -69,13 +70,13 @@ def measure(
     say: Say,
     found: Run,
 ) -> None:
-    """Measure into ``found``, which holds what there is after an interruption too.
+    """Run all rounds. ``found`` receives the results and keeps them if the run is interrupted.
 
-    A trial that the host disturbed is made again, once. A ``smoke`` test does without that, and without waiting until
-    the trial before has nothing left for the disk to write.
+    A trial with high CPU steal is repeated once. A ``smoke`` test repeats nothing, and it does not wait for the
+    previous trial's writes to reach the disk.
 
     Raises:
-        BenchmarkError: a trial failed.
+        BenchmarkError: A trial failed.
     """
     trial = partial(_trial, found, folder, smoke)
     for number in range(rounds):

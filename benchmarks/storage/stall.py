@@ -1,14 +1,15 @@
-"""The stall trial: how much longer a put takes while the worker flushes and compacts beside it.
+"""The write stall trial, which measures how much flushes and compactions in the worker increase put latency.
 
-An open loop: 16 puts of 100 B arrive each millisecond, whatever the engine does; each turn writes all that has arrived
-as one synced batch, as a node does. A put takes from its arrival until its batch is durable, and a processor that
-another process holds counts as any other wait. The rate is modest: the worker keeps up with it. Two engines begin with
-the same keys in tables, which the puts write again and again:
+The load is an open loop: 16 puts of 100 B arrive every millisecond, regardless of the engine's progress. Like a node,
+each iteration writes all pending puts as one synced batch. A put's latency runs from its arrival until its batch is
+durable, and includes any time spent waiting for a CPU. The rate is low enough for the worker to keep up. Two engines
+start with the same keys in their tables, and the puts overwrite those keys repeatedly.
 
-- *busy*: its budget is 64 MiB. Batches come one after the other and do not count, until one of them gives the worker a
-  job. That one counts, and all that arrive until the worker rests, and one more. On a machine that is so busy that it
-  never does, ten times as many as were wanted are enough.
-- *idle*: its budget is so large that nothing is flushed. After each turn of the busy one as many puts arrive here.
+- *busy* has a memory budget of 64 MiB. Unmeasured batches are written back to back until one of them starts a worker
+  job. The trial measures that batch, all arrivals until the worker is idle, and one more. If the machine is so busy
+  that the worker never becomes idle, the trial stops at ten times the planned number of arrivals.
+- *idle* has such a large budget that it never flushes. After each period of the busy engine, it receives the same
+  number of puts.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _MOST_TIMES = 10
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StallPlan:
-    """Each engine holds ``keys`` keys, more than a memtable has room for; at least ``arrivals`` arrivals count."""
+    """Each engine holds ``keys`` keys, which exceed one memtable. At least ``arrivals`` arrivals are measured."""
 
     keys: int
     arrivals: int
@@ -52,7 +53,7 @@ _Arrival = tuple[Sequence[bytes], list[bytes]]
 
 
 class Load:
-    """Puts at one engine, and how long those that count took, in µs."""
+    """The put load on one engine, and the measured latencies in µs."""
 
     def __init__(self, store: EngineStore, arrivals: Iterator[_Arrival]) -> None:
         self.store = store
@@ -61,9 +62,10 @@ class Load:
         self.seconds = 0.0
 
     def run_beside_worker(self, most: int) -> int:
-        """Put until the worker has a job, go on at the fixed rate until it rests; return how many arrivals counted.
+        """Write until the worker has a job, and then at the fixed rate until it is idle.
 
-        It ends earlier where ``most`` have counted in all.
+        Returns the number of measured arrivals. The method stops early when ``most`` arrivals have been measured in
+        total.
         """
         counted = len(self.taken_us)
         self.taken_us.append(self._put_until_job())
@@ -76,7 +78,7 @@ class Load:
         return len(self.taken_us) - counted
 
     def run(self, count: int) -> None:
-        """Take ``count`` arrivals, or some more, at the fixed rate."""
+        """Process at least ``count`` arrivals at the fixed rate."""
         wanted = len(self.taken_us) + count
         begun = due = perf_counter()
         while len(self.taken_us) < wanted:
@@ -84,7 +86,7 @@ class Load:
         self.seconds += perf_counter() - begun
 
     def _put_until_job(self) -> float:
-        """Put as fast as can be until the worker has a job; return how long that put took, in µs."""
+        """Write at full speed until the worker has a job, and return the latency of the last put in µs."""
         taken_us = 0.0
         while not self.store.worker.is_busy:
             begun = perf_counter()
@@ -94,7 +96,7 @@ class Load:
         return taken_us
 
     def _take(self, due: float) -> float:
-        """Wait for the arrival that is ``due``, write all that has come by then; return when the last of it came."""
+        """Wait until ``due``, write all arrivals up to that point, and return the time of the last arrival."""
         now = perf_counter()
         if now < due:
             sleep(due - now)
@@ -108,18 +110,18 @@ class Load:
             values += more_values
         self.store.write(keys, values)
         ended = perf_counter()
-        # It is durable, but those that arrive meanwhile wait.
+        # This batch is already durable, so maintenance delays only the puts that arrive in the meantime.
         self.store.tend()
         self.taken_us += [(ended - due - number * PERIOD_SECONDS) * 1e6 for number in range(count)]
         return due + (count - 1) * PERIOD_SECONDS
 
     def figures(self) -> Figures:
-        """Sum up what counted."""
+        """Summarize the measured arrivals."""
         return Figures.of(self.taken_us, len(self.taken_us) * ARRIVING_KEYS, self.seconds)
 
 
 def run(plan: StallPlan, folder: Path) -> TrialResult:
-    """Measure busy and idle puts in turn, in engines in ``folder``."""
+    """Measure the busy and the idle engine alternately, with their data in ``folder``."""
     idle = _load(plan, folder / "idle", _IDLE_MEMORY_BYTES)
     try:
         busy = _load(plan, folder / "busy", _BUSY_MEMORY_BYTES)
@@ -127,7 +129,7 @@ def run(plan: StallPlan, folder: Path) -> TrialResult:
             settle_python()
             while len(busy.taken_us) < plan.arrivals:
                 count = busy.run_beside_worker(_MOST_TIMES * plan.arrivals)
-                # What the disk still does about removed files is no idle engine's.
+                # Let the disk finish deleting files, so that this work does not affect the idle engine.
                 sleep(_REST_SECONDS)
                 idle.run(count)
         finally:
@@ -138,7 +140,7 @@ def run(plan: StallPlan, folder: Path) -> TrialResult:
 
 
 def _load(plan: StallPlan, folder: Path, memory_bytes: int) -> Load:
-    """Open an engine that holds the plan's keys in tables, and the puts that are to come."""
+    """Open an engine that holds the plan's keys in tables, and return its put load."""
     workload = Workload(value_bytes=VALUE_BYTES, keys=plan.keys, gets=0, synced=True, quiet_seconds=plan.quiet_seconds)
     keys, values = stored_keys(plan.keys), Values(VALUE_BYTES)
     store = EngineStore(folder, workload, memory_bytes=_BUSY_MEMORY_BYTES)

@@ -1,4 +1,4 @@
-"""What a store must offer to be measured."""
+"""The interface that a store implements for the storage benchmark."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ _SETTLE_SECONDS = 300.0
 
 
 class Store(Protocol):
-    """A store in a folder of its own, open for one trial."""
+    """A store that is open for one trial, in its own directory."""
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Write one batch; durable at the return where the workload is synced."""
+        """Write one batch. If the workload is synced, the batch is durable when this method returns."""
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the newest value at ``key``, or None."""
+        """Return the latest value of ``key``, or None."""
         ...
 
     def scan(self) -> int:
-        """Go through all keys and values in order and return how many there are."""
+        """Iterate over all keys and values in order, and return the number of keys."""
         ...
 
     def settle(self) -> None:
-        """Wait until flushes and compactions that are due are done."""
+        """Wait until all due flushes and compactions have finished."""
         ...
 
     def compact(self) -> None:
-        """Bring everything into the shape that takes the least space, as far as the store has a call for it."""
+        """Compact all data to its smallest size, if the store supports this."""
         ...
 
     def other_processes(self) -> list[int]:
@@ -45,7 +45,7 @@ class Store(Protocol):
         ...
 
     def own_written_bytes(self) -> int | None:
-        """Return log, flushed and compacted bytes as the store counts them; None where it does not."""
+        """Return the store's own count of logged, flushed and compacted bytes, or None if it has no such count."""
         ...
 
     def close(self) -> None:
@@ -55,8 +55,11 @@ class Store(Protocol):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class System:
-    """A kind of store. ``module`` is what must be installed, ``settings`` what differs from the defaults or is of
-    weight, ``reads`` whether there is more to it than puts."""
+    """A type of store to benchmark.
+
+    ``module`` is the Python module that must be installed. ``settings`` describes the settings that are important or
+    differ from the defaults. ``reads`` is false if the store supports only puts.
+    """
 
     name: StoreName
     label: str
@@ -66,7 +69,7 @@ class System:
     reads: bool = True
 
     def missing(self) -> str | None:
-        """Say what is not installed and how to get it; None when all is there."""
+        """Return a message that names the missing module and how to install it, or None if it is installed."""
         if find_spec(self.module) is None:
             return f"{self.module} is not installed: make bench-storage installs it where there is a wheel"
         return None
@@ -75,13 +78,13 @@ class System:
 def wait_until_quiet(
     is_busy: Callable[[], bool], quiet_seconds: float, *, pause: Callable[[float], object] = sleep
 ) -> None:
-    """Return once ``is_busy``, asked again and again, has said no for ``quiet_seconds``.
+    """Poll ``is_busy`` until it has been false for ``quiet_seconds``.
 
     Raises:
-        TimeoutError: it never did.
+        TimeoutError: The store did not become idle in time.
     """
     give_up = monotonic() + _SETTLE_SECONDS
-    # Looks are counted, not seconds: on a crowded machine one pause may last as long as all of them should.
+    # Count polls rather than seconds, because on a loaded machine a single sleep may last for the whole quiet period.
     looks = ceil(quiet_seconds / _POLL_SECONDS)
     left = looks
     while left:

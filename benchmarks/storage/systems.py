@@ -1,4 +1,4 @@
-"""The stores that are compared, and the settings under which they are."""
+"""The stores that the benchmark compares, and their settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The storage report as a person reads it."""
+"""The tables of the storage benchmark's report."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PUTS = ("put", "put, worker idle", "put, worker busy")
 
 
 def print_puts(console: Console, run: Run, workloads: Sequence[Workload]) -> None:
-    """Print for each workload how fast the stores took its puts, and what that cost in bytes."""
+    """Print each store's put throughput, latency and amplification for each workload."""
     for workload in workloads:
         table = _table(f"Puts, {workload.label}, 64 a batch")
         for name in ("keys/s", "min–max", "p50 ms", "p99 ms", "worst ms", "settle s", "written", "stored"):
@@ -33,7 +33,7 @@ def print_puts(console: Console, run: Run, workloads: Sequence[Workload]) -> Non
 
 
 def print_reads(console: Console, run: Run, value_bytes: int) -> None:
-    """Print how fast the stores are read: single gets of keys that are there and of such that are not, and a scan."""
+    """Print each store's throughput for gets of present keys, gets of absent keys and scans."""
     phases: list[Phase] = [phase for phase in PHASES if phase not in _PUTS]
     table = _table(f"Reads, {value_bytes} B values (keys/s)")
     for phase in phases:
@@ -49,7 +49,7 @@ def print_reads(console: Console, run: Run, value_bytes: int) -> None:
 
 
 def print_stalls(console: Console, run: Run) -> None:
-    """Print how long puts at a fixed rate took with an idle and with a busy worker."""
+    """Print the latency of puts at a fixed rate, with an idle and with a busy worker."""
     cells = [cell for cell in run.figures if cell.phase in _PUTS[1:]]
     if not cells:
         return
@@ -67,7 +67,6 @@ def print_stalls(console: Console, run: Run) -> None:
 
 
 def print_settings(console: Console, systems: Sequence[System]) -> None:
-    """Print under which settings the stores ran."""
     for system in systems:
         console.print(f"{system.label}: {system.settings}", style="dim", highlight=False, soft_wrap=True)
 

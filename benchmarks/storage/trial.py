@@ -1,6 +1,6 @@
-"""One trial: a fresh process fills one store, reads it, and prints what it found as a JSON line.
+"""One storage trial: a new process loads one store, reads it and prints the results as a JSON line.
 
-Run by ``benchmarks.storage.rounds`` as ``python -m benchmarks.storage.trial STORE WORKLOAD FOLDER``.
+``benchmarks.storage.rounds`` runs it as ``python -m benchmarks.storage.trial STORE WORKLOAD FOLDER``.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _BLOCK_BYTES = 512
 
 
 def settle_python() -> None:
-    """Let Python search for cycles as seldom as a node does."""
+    """Make Python's cyclic garbage collector run as rarely as it does in a node."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS)
 
 
 def run(system: System, workload: Workload, folder: Path) -> TrialResult:
-    """Fill a store in ``folder``, and read it."""
+    """Load a store in ``folder`` and read it."""
     keys, absent = stored_keys(workload.keys), absent_keys(workload.gets if system.reads else 0)
     store = system.open(folder, workload)
     try:
@@ -46,7 +46,7 @@ def run(system: System, workload: Workload, folder: Path) -> TrialResult:
         store.settle()
         settle_seconds = perf_counter() - begun
         after, own = written_bytes(store), store.own_written_bytes()
-        # Synced or not, a store reads alike.
+        # Syncing does not affect reads, so reads are measured only for the synced workload.
         if system.reads and workload.synced:
             phases |= _read_all(store, keys, absent, workload)
         store.compact()
@@ -66,7 +66,7 @@ def run(system: System, workload: Workload, folder: Path) -> TrialResult:
 
 
 def written_bytes(store: Store) -> int | None:
-    """Return the bytes that the store's processes have handed to the kernel; None where the system does not tell."""
+    """Return the bytes that the store's processes have passed to write calls, or None if the system has no count."""
     total = 0
     for process_id in (os.getpid(), *store.other_processes()):
         try:
@@ -78,7 +78,7 @@ def written_bytes(store: Store) -> int | None:
 
 
 def stored_bytes(folder: Path) -> int:
-    """Return the disk space that the files below ``folder`` take."""
+    """Return the disk usage of all files under ``folder``, in bytes."""
     return sum(path.stat().st_blocks for path in folder.rglob("*") if path.is_file()) * _BLOCK_BYTES
 
 
@@ -103,7 +103,7 @@ def _put_all(store: Store, keys: list[bytes], values: Values) -> Figures:
 
 
 def _read_all(store: Store, keys: Sequence[bytes], absent: Sequence[bytes], workload: Workload) -> dict[Phase, Figures]:
-    # Keys come in random order, so every n-th of them is a random choice.
+    # The keys are in random order, so every n-th key gives a random sample.
     present = keys[:: max(len(keys) // workload.gets, 1)][: workload.gets]
     wrong = _wrong_values(store, keys, workload)
     phases: dict[Phase, Figures] = {}

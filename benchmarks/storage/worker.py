@@ -1,4 +1,4 @@
-"""Our engine's worker without an event loop: a process whose results are asked for between commits."""
+"""A storage worker that needs no event loop. The benchmark polls it for results between commits."""
 
 from __future__ import annotations
 
@@ -18,47 +18,47 @@ _START_SECONDS = 60.0
 
 
 class PolledWorker:
-    """A :class:`~kvbus.ports.worker.Worker` over one process like a node's, but up before the first job comes."""
+    """A single-process :class:`~kvbus.ports.worker.Worker`. Unlike a node's worker, it starts before the first job."""
 
     def __init__(self, folder: str) -> None:
         self._pool = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=settle_in)
         self._folder = folder
         self._pool.submit(int).result(_START_SECONDS)
         self._running = 0
-        # What tells the outcome of each job that has ended.
+        # One callback per finished job, which delivers the job's result.
         self._ended: deque[Callable[[], object]] = deque()
 
     @property
     def is_busy(self) -> bool:
-        """Say whether a job runs, waits, or has an outcome that nobody asked for yet."""
+        """Whether a job is running or queued, or has a result that has not been polled yet."""
         return self._running > 0
 
     @property
     def give_way(self) -> CpuYield:
-        """What a job is to call between two small parts of its work (see the port)."""
+        """The function that a job calls between small units of work to yield the CPU (see the port)."""
         return CpuYield()
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Do ``job(argument)`` in the process; a later :meth:`poll` calls ``done``."""
+        """Run ``job(argument)`` in the worker process. A later :meth:`poll` calls ``done``."""
         self._running += 1
         self._pool.submit(do_off_disk_processors, self._folder, job, argument).add_done_callback(
             lambda future: self._ended.append(partial(_tell, future, done))
         )
 
     def poll(self) -> None:
-        """Tell the outcome of each job that has ended."""
+        """Deliver the results of all finished jobs."""
         while self._ended:
             self._running -= 1
             self._ended.popleft()()
 
     def process_ids(self) -> list[int]:
-        """Return the process's id."""
+        """Return the worker's process id."""
         return list(self._pool._processes)
 
     def close(self) -> None:
-        """End the process, with what it is doing."""
+        """Kill the worker process, even if it is running a job."""
         processes = list(self._pool._processes.values())
         self._pool.shutdown(wait=False, cancel_futures=True)
         for process in processes:

@@ -1,4 +1,4 @@
-"""What is written and read: the same keys and values for every store, drawn from seeds."""
+"""The storage workloads. Keys and values are generated from seeds, so they are identical for every store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from struct import Struct
 
 BATCH_KEYS = 64
 MEMORY_BYTES = 256 << 20
-"""What our engine may take: a node's default."""
+"""The memory budget of the LSM engine, which is a node's default."""
 
 _PREFIX = Struct(">IH")
 _SPACE = 0x6B76_6275
@@ -16,15 +16,15 @@ _PARTITIONS = 64
 _KEY_BYTES = 16
 _HIT_SEED, _MISS_SEED, _VALUE_SEED = 1, 2, 3
 _POOL_BYTES = 1 << 20
-# Odd, so that a pool's every place comes once before the first one comes again.
+# The stride is odd, so every offset in the pool is used once before any offset repeats.
 _STRIDE = 77_711
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Workload:
-    """``keys`` keys in random order with values of ``value_bytes``, in batches; then ``gets`` of them, one at a time.
+    """Batched writes of ``keys`` keys in random order, followed by ``gets`` single reads.
 
-    ``quiet_seconds`` is how long a store must have nothing to do in the background to count as settled.
+    Each value has ``value_bytes`` bytes. A store has settled when it has had no background work for ``quiet_seconds``.
     """
 
     value_bytes: int
@@ -35,12 +35,12 @@ class Workload:
 
     @property
     def user_bytes(self) -> int:
-        """Bytes of all keys and values."""
+        """The total size of all keys and values."""
         return self.keys * (_PREFIX.size + _KEY_BYTES + self.value_bytes)
 
     @property
     def label(self) -> str:
-        """Name the workload, such as ``100 B × 1,000,000, synced``."""
+        """The workload's display name, such as ``100 B × 1,000,000, synced``."""
         return f"{self.value_bytes} B × {self.keys:,}, {'synced' if self.synced else 'not synced'}"
 
 
@@ -71,14 +71,14 @@ def absent_keys(count: int) -> list[bytes]:
 
 
 class Values:
-    """Values of one length that do not compress, cut out of one pool of random bytes."""
+    """Incompressible values of a fixed length, sliced from one pool of random bytes."""
 
     def __init__(self, value_bytes: int) -> None:
         self._value_bytes = value_bytes
         self._pool = Random(_VALUE_SEED).randbytes(_POOL_BYTES + value_bytes)
 
     def batch(self, first: int, count: int) -> list[bytes]:
-        """Return the values of ``count`` keys from number ``first`` on."""
+        """Return the values of ``count`` consecutive keys, starting at index ``first``."""
         pool, length = self._pool, self._value_bytes
         places = [number * _STRIDE % _POOL_BYTES for number in range(first, first + count)]
         return [pool[place : place + length] for place in places]

@@ -1,10 +1,11 @@
-# What to do about each alert is in docs/OPERATING.md, "Alerts", under the alert's name. The first rules are for the
-# others and for queries of your own; a name says by which labels a rule sums, besides job and cluster, what, and how.
+# Each alert has a runbook under its name in docs/OPERATING.md, "Alerts". The recording rules at the top are used by
+# the alerts and can be used in your own queries. Their names have the form level:metric:operation, where the level
+# lists the labels that the rule aggregates by, in addition to job and cluster.
 groups:
   - name: kvbus
     rules:
-      # One job may scrape several clusters, and kvbus_build_info names that of a node. A target that does not answer
-      # stays in the one that it was in.
+      # One job may scrape several clusters, and kvbus_build_info identifies each node's cluster. A target that does
+      # not respond keeps its last known cluster.
       - record: instance:kvbus_cluster:last
         expr: >-
           topk by (job, instance) (1, kvbus_build_info)
@@ -19,7 +20,7 @@ groups:
           * on (job, instance) group_left (cluster) instance:kvbus_cluster:last))
       - record: instance:kvbus_wal_fsync_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvbus_wal_fsync_seconds_bucket[5m])))
-      # The members that most nodes find down by gossip, or to which no node that answers has a link.
+      # The members that most nodes consider down according to gossip, or to which no responding node has a link.
       - record: job_member:kvbus_member_down:most
         expr: >-
           avg by (job, cluster, member) (kvbus_gossip_status{status="down"}
@@ -66,7 +67,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of all operations in {{ $labels.cluster }} miss the quorum that they demand."
           runbook: docs/OPERATING.md#kvbusquorumfailures
 
-      # A member that knows no leader has another one pass operations on, as long as one of them knows it.
+      # A group is available while any member knows its leader, because that member forwards the others' operations.
       - alert: KvbusNoLeader
         expr: >-
           count by (job, cluster) (max by (job, cluster, group) (kvbus_raft_group_has_leader
@@ -133,7 +134,7 @@ groups:
           summary: "{{ $labels.instance }} stands still for seconds at a time."
           runbook: docs/OPERATING.md#kvbusjobsmissed
 
-      # While a member is down, copies wait for it, and another alert says so.
+      # Pending hints are expected while a member is down, and another alert covers that case.
       - alert: KvbusCopiesNotHandedOver
         expr: >-
           (kvbus_hints_pending > 0 or kvbus_fallback_partitions > 0)
@@ -154,7 +155,7 @@ groups:
           summary: "{{ $labels.instance }} has still not got back what its data directory lacks."
           runbook: docs/OPERATING.md#kvbusfillingforlong
 
-      # A node that is cut off goes on telling what it heard last.
+      # Use the minimum, because a node behind a network partition keeps reporting its last known value.
       - alert: KvbusMovingForLong
         expr: >-
           min by (job, cluster) (kvbus_moving_replicas

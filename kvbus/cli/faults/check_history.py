@@ -1,4 +1,4 @@
-"""``kvbus check-history``: what a recorded history proves. Source: docs/HISTORIES.md, "The command"."""
+"""``kvbus check-history``: run the checkers on a recorded history. Source: docs/HISTORIES.md, "The command"."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _WORDS = {True: "passes", False: "FAILS", None: "undecided"}
 
 
 class Model(StrEnum):
-    """What the operations of a history are about."""
+    """The data model that the operations of a history act on."""
 
     REGISTER = "register"
     SET = "set"
 
 
 class Row(NamedTuple):
-    """A verdict, and whether it decides if the history passes; the others are for information."""
+    """A checker's verdict. If ``decides`` is false, the verdict is informational and cannot fail the history."""
 
     verdict: Verdict
     decides: bool
@@ -46,7 +46,7 @@ def check_history(
     ] = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Judge what clients saw: is every answer right, is nothing lost?
+    """Check a recorded history for incorrect replies and lost writes.
 
     A history is a file of JSON lines, with times in seconds:
 
@@ -54,7 +54,7 @@ def check_history(
     {"client": 1, "op": "put", "key": "cart", "value": "beer", "start": 0.1, "end": 0.2, "outcome": "ok"}
     {"client": 2, "op": "get", "key": "cart", "found": ["beer"], "start": 0.3, "end": 0.4, "outcome": "ok"}
 
-    Ends with 0 if the history passes, with 1 if it does not or if that could not be decided.
+    Exits with status 0 if the history passes, and with status 1 if it fails or the result is undecided.
     """
     try:
         history = _read(file, model)
@@ -110,7 +110,7 @@ def _judge(history: History, model: Model, budget: int | None) -> list[Row]:
         first, second = linearizability(history, budget=budget or DEFAULT_BUDGET), growing_revisions(history)
     else:
         first, second = lost_writes(history), convergence(history)
-    # A store need not tell revisions, and one replica has nobody to agree with.
+    # A store need not report revisions, and a single replica cannot be compared with another.
     return [Row(first, True), Row(second, second.judged > 0), Row(availability(history), False)]
 
 

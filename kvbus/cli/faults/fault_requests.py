@@ -1,4 +1,4 @@
-"""What every order to nodes does: tell all that it concerns at once, and account for those that took it."""
+"""Admin requests that are sent to several nodes concurrently, and helpers that summarize the replies."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _SILENT = ("timeout", "unreachable")
 
 
 class Answer(NamedTuple):
-    """What one node said: its reply, or why it did not take the order.
+    """One node's reply to an admin request, or the error that the request failed with.
 
-    ``is_gone``: nobody listens at its address, so there is no process that could have rules.
+    ``is_gone`` is true if no process listens at the node's address. Such a node has no fault rules.
     """
 
     node: str
@@ -32,30 +32,32 @@ class Answer(NamedTuple):
 
     @property
     def rules(self) -> Sequence[Mapping[str, object]]:
-        """The fault rules in force there; none where it did not take the order."""
+        """The node's active fault rules. The list is empty if the request failed."""
         return cast("Sequence[Mapping[str, object]]", self.reply.get("rules", ()))
 
     @property
     def is_silent(self) -> bool:
-        """Whether the node did not answer at all, rather than refuse."""
+        """Whether the request timed out or the node was unreachable. A rejected request does not count."""
         return self.error is not None and self.error.code in _SILENT
 
 
 def members(folder: Path | None, connect: str | None) -> dict[str, Target]:
-    """Return all nodes, running or not, by name, as the first one that answers knows them.
+    """Return all members by name, including stopped ones, as reported by the first node that responds.
 
     Raises:
-        Unreachable: none does.
+        Unreachable: No node responds.
     """
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
         return {node.name: link.target(node) for node in link.members}
 
 
 def members_and_gone(folder: Path | None, connect: str | None) -> dict[str, Target]:
-    """Return the members, and the nodes in ``folder`` that are none any more, which may have rules all the same.
+    """Return the members and any former members in ``folder`` that are still running.
+
+    A former member may still have fault rules.
 
     Raises:
-        Unreachable: none does.
+        Unreachable: No node responds.
     """
     found = members(folder, connect)
     if folder is None or connect is not None:
@@ -67,7 +69,7 @@ def members_and_gone(folder: Path | None, connect: str | None) -> dict[str, Targ
 
 
 def tell(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[Answer]:
-    """Send ``admin.OPERATION`` to ``nodes`` (by name) at the same time; return their answers in order."""
+    """Send ``admin.OPERATION`` to all ``nodes`` concurrently, and return the results in the order of ``nodes``."""
     from concurrent.futures import ThreadPoolExecutor
 
     if not nodes:
@@ -98,10 +100,11 @@ def _ask(operation: str, fields: Mapping[str, object], name: str, target: Target
 
 
 def accept(answers: Sequence[Answer]) -> list[str]:
-    """Return the names of the nodes that took an order.
+    """Return the names of the nodes that accepted the request.
 
     Raises:
-        ClientError: none did; the error of the first one that said why, if any did.
+        ClientError: The request failed on all nodes. The error is the first rejection, or the first error if no node
+            responded.
     """
     took = [answer.node for answer in answers if answer.error is None]
     errors = [answer.error for answer in answers if answer.error is not None]
@@ -111,7 +114,7 @@ def accept(answers: Sequence[Answer]) -> list[str]:
 
 
 def failures(answers: Sequence[Answer]) -> list[dict[str, str]]:
-    """Return the nodes that did not take an order and why, for JSON."""
+    """Return the name and the error of each node on which the request failed, for JSON output."""
     return [
         {"node": answer.node, "code": answer.error.code, "message": answer.error.message}
         for answer in answers
@@ -120,13 +123,13 @@ def failures(answers: Sequence[Answer]) -> list[dict[str, str]]:
 
 
 def described(rules: Sequence[Mapping[str, object]]) -> list[str]:
-    """Return one line for each fault as it was ordered, such as ``partition: n1 | n2,n3``."""
+    """Return one line for each injected fault, such as ``partition: n1 | n2,n3``."""
     lines = [f"{fault_text(rule)}: {rule['sides']}" for rule in rules]
     return list(dict.fromkeys(lines))
 
 
 def fault_text(rule: Mapping[str, object]) -> str:
-    """Return what a rule does, such as ``drop 30 %`` or ``delay 100 ms + 0 to 20``."""
+    """Describe a rule's effect, such as ``drop 30 %`` or ``delay 100 ms + 0 to 20``."""
     kind, chance = str(rule["kind"]), cast("float", rule["chance"])
     if kind == "delay":
         jitter = f" + 0 to {rule['jitter_ms']}" if rule["jitter_ms"] else ""

@@ -1,4 +1,4 @@
-"""``kvbus fault``: lose, delay, double or hold back what one node sends to another."""
+"""``kvbus fault``: drop, delay, duplicate or hold the frames that one node sends to another."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def drop(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Lose frames by chance; with chance 1 that is a cut, and the link goes down."""
+    """Drop frames at random. With a chance of 1, this is a network partition and the link goes down."""
     _order(_rule("drop", ways, chance=chance), folder, connect, output)
 
 
@@ -59,7 +59,7 @@ def delay(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Let frames arrive later, in order."""
+    """Delay frames without reordering them."""
     _order(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), folder, connect, output)
 
 
@@ -71,7 +71,7 @@ def duplicate(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Let frames arrive twice by chance."""
+    """Duplicate frames at random."""
     _order(_rule("duplicate", ways, chance=chance), folder, connect, output)
 
 
@@ -82,7 +82,7 @@ def clog(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Hold all frames until kvbus heal, with the link up; beyond 16 MiB they are lost."""
+    """Hold all frames until kvbus heal, while the link stays up. Frames beyond 16 MiB are dropped."""
     _order(_rule("clog", ways), folder, connect, output)
 
 
@@ -90,7 +90,7 @@ def clog(
 def list_faults(
     folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE
 ) -> None:
-    """Show what is broken on purpose, and what that has cost so far."""
+    """List the injected faults, with the frames that they have dropped and the bytes that they hold."""
     with failures_shown(output):
         answers = tell(members(folder, connect), "faults", {})
         accept(answers)
@@ -136,7 +136,7 @@ def _rule(kind: str, ways: str, *, chance: float = 1.0, ms: int = 0, jitter_ms: 
 
 
 def _order(rule: Rule, folder: Path | None, connect: str | None, output: Output) -> None:
-    """Let each direction's sender apply the rule; where it does not answer, the receiver."""
+    """Install the rule on the sender of each direction, or on the receiver if the sender does not respond."""
     fields = {"kind": rule.kind, "chance": rule.chance, "ms": rule.ms, "jitter_ms": rule.jitter_ms}
     with failures_shown(output):
         nodes = members(folder, connect)

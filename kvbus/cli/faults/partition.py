@@ -1,4 +1,4 @@
-"""``kvbus partition`` and ``kvbus heal``: cut the links between running nodes, and fix all that was broken."""
+"""``kvbus partition`` and ``kvbus heal``: create network partitions and remove all injected faults."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def partition(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Cut the links between nodes until kvbus heal; several cuts add up.
+    """Create a network partition between nodes until kvbus heal. Network partitions are cumulative.
 
-    Both ends of each link keep the cut, so it holds as long as one of them lives.
+    Both ends of each link enforce the network partition, so it lasts as long as one of them keeps running.
     """
     with failures_shown(output):
         nodes = members(folder, connect)
@@ -50,12 +50,12 @@ def partition(
 
 
 def heal(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
-    """End every partition and fault on all nodes; links come back within a few seconds."""
+    """Remove all network partitions and injected faults from all nodes. Links recover within a few seconds."""
     with failures_shown(output):
         answers = tell(members_and_gone(folder, connect), "heal", {})
         healed = accept(answers)
     gone = [answer.node for answer in answers if answer.is_gone]
-    # A node that was started without [faults] enabled has nothing to heal, nor has one that is not running.
+    # A node has no faults to remove if it is not running or was started without [faults] enabled.
     failed = [each for each in failures(answers) if each["code"] != "unsupported" and each["node"] not in gone]
     if output is Output.JSON:
         print_json({"healed": healed, "not_running": gone, "failed": failed})

@@ -1,4 +1,4 @@
-"""``kvbus pause`` and ``kvbus resume``: stop a local node's process in its tracks, and let it go on."""
+"""``kvbus pause`` and ``kvbus resume``: suspend and resume the process of a local node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvbus.system.shell_quoting import shell_word
 
 
 def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Stop a node of a local cluster in its tracks (SIGSTOP), as when its machine hangs."""
+    """Suspend a node of a local cluster with SIGSTOP, to simulate a machine that hangs."""
     with failures_shown(output):
         place = ClusterFolder(folder)
         node = _running(place, name)
@@ -22,7 +22,7 @@ def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
 
 
 def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Let a paused node go on (SIGCONT)."""
+    """Resume a paused node with SIGCONT."""
     with failures_shown(output):
         place = ClusterFolder(folder)
         node = _running(place, name)

@@ -1,4 +1,4 @@
-"""``kvbus torture``: campaigns against the simulated world."""
+"""``kvbus torture``: run fault-injection campaigns on simulated clusters."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def torture(
     shrink: Annotated[bool, typer.Option("--shrink", help="Shorten the failing plan of one seed or --plan.")] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Run seeded worlds full of faults and judge what clients were told.
+    """Simulate clusters under random faults and check the recorded histories.
 
-    The same seed gives the same run, to the byte. A mode's known gaps are shown and do not fail the campaign.
+    A seed reproduces its run exactly. A mode's known gaps are reported but do not fail the campaign.
     """
     with failures_shown(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError
@@ -134,7 +134,7 @@ def _failing(rows: list[Row]) -> int:
 
 @contextmanager
 def _progress(total: int) -> Generator[Callable[[int, int], None]]:
-    """Draw a bar on a terminal's standard error; yields ``advance(seeds, failing so far)``."""
+    """Show a progress bar if standard error is a terminal, and yield ``advance(seeds, failing)`` to update it."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -175,18 +175,18 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
 
 
 def _as_asked(campaign: Campaign) -> str:
-    """Return the options without which a seed would not give the same run."""
+    """Return the non-default options that are needed to reproduce a seed's run."""
     asked = "" if campaign.nodes == 5 else f" --nodes {campaign.nodes}"
     asked += "" if campaign.seconds == 20.0 else f" --seconds {campaign.seconds:g}"
     return asked + (f" --theme {shell_word(campaign.theme)}" if campaign.theme else "")
 
 
 def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
-    """Print a row a checker: in how many seeds it held, and what the first failing one said."""
+    """Print one row per checker, with the numbers of seeds that passed and failed and the first failure's reason."""
     found: dict[str, list[tuple[Row, Mapping[str, object]]]] = {}
     for row in rows:
         for checker, verdict in cast("Mapping[str, Mapping[str, object]]", row["verdicts"]).items():
-            # One node's replicas, say, cannot differ: there was nothing to judge.
+            # Skip a checker that had nothing to check, such as replica convergence in a single-node cluster.
             if verdict["judged"] or verdict["ok"] is not None:
                 found.setdefault(checker, []).append((row, verdict))
     lines: list[list[str]] = []
@@ -230,7 +230,7 @@ def _read_plan(path: Path) -> Plan:
 
 
 def _shortened(plan: Plan) -> Plan:
-    """Shorten a plan at its first broken promise, or, where all were kept, at its first known gap."""
+    """Shrink a plan for its first failed checker, or for its first known gap if no checker failed."""
     from kvbus.torture.run import run_plan
     from kvbus.torture.shrink import fails_alike, shrink
 

@@ -1,1 +1,1 @@
-"""``kvbus lab``: a cluster whose nodes sit in network namespaces of their own, and real cuts between them."""
+"""``kvbus lab``: a cluster with one Linux network namespace per node, for testing real network partitions."""

@@ -1,4 +1,4 @@
-"""What runs inside the namespaces: the nodes, and the proof or the user's command beside them."""
+"""The entry point inside the lab's namespaces. It starts the nodes and runs the scenario or the user's command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 def inside(
     lifeline: int, nodes: int, output: Output, command: Annotated[list[str] | None, typer.Argument()] = None
 ) -> None:
-    """Start ``nodes`` nodes; run the proof, or ``command`` where there is one, whose exit code this one is."""
+    """Start ``nodes`` nodes and run the built-in scenario, or run ``command`` and exit with its status."""
     check_enclosed(lifeline)
     leave_interrupts()
     with failures_shown(output):
@@ -53,7 +53,7 @@ def _run(command: list[str], stage: Stage) -> int:
 
 
 def _keep_quiet(text: str) -> None:
-    """Take a line that no person reads."""
+    """Discard a progress line, so that it does not mix with JSON output."""
 
 
 if __name__ == "__main__":

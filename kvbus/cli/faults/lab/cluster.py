@@ -1,4 +1,4 @@
-"""The lab's cluster: a node process in each namespace, and what each of them sees."""
+"""The lab's cluster: one node process in each network namespace, and queries for the state of their links."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _POLL_SECONDS = 0.02
 
 
 class Stage:
-    """A cluster of ``count`` nodes, each in a network namespace of its own. It ends with this process."""
+    """A cluster of ``count`` nodes, each in its own network namespace. The nodes die when this process exits."""
 
     def __init__(self, count: int) -> None:
         self.network: Network = new_network(count)
@@ -32,11 +32,11 @@ class Stage:
         ]
 
     def start(self, progress: Callable[[int, int], None]) -> None:
-        """Build the network, start the nodes in it and wait until all see each other.
+        """Build the network, start the nodes and wait until they are all connected to each other.
 
         Raises:
-            ConfigError: the network cannot be built, or a setting in the environment is wrong.
-            StartError: a node ended.
+            ConfigError: The network cannot be built, or a setting in the environment is invalid.
+            StartError: A node exited.
         """
         if os.environ.get("KVBUS_SECURITY__KEYS"):
             raise ConfigError("the lab's nodes speak plain text; begin without KVBUS_SECURITY__KEYS in the environment")
@@ -48,22 +48,21 @@ class Stage:
         wait_until_ready(started, [], progress)
 
     def environment(self) -> dict[str, str]:
-        """Return the environment in which a command finds the nodes and the lab."""
-        # Those of another cluster: the lab's nodes speak plain text.
+        """Return the environment variables for a command that runs in the lab."""
+        # These variables refer to another cluster. The lab's nodes use no credentials.
         kept = {name: value for name, value in os.environ.items() if name not in {"KVBUS_DIR", "KVBUS_KEY"}}
         addresses = ",".join(node.client for node in self.nodes)
         return {**kept, "KVBUS_CONNECT": addresses, LAB_VARIABLE: str(self.network.folder)}
 
     def client(self, name: str) -> Client:
-        """Open a client beside the nodes that talks to the node ``name`` only; cuts do not concern it."""
+        """Open a client that connects only to the node ``name``. Network partitions do not affect this client."""
         return Client(self.node(name).client, routing="direct", key="")
 
     def node(self, name: str) -> LocalNode:
-        """Return the node ``name``."""
         return next(node for node in self.nodes if node.name == name)
 
     def replicas(self, key: bytes) -> list[str]:
-        """Return the names of the nodes that hold ``key``, the preferred one first."""
+        """Return the names of the nodes that own ``key``, in preference order."""
         with self.client(self.nodes[0].name) as client:
             topology = client.topology()
         members = cast("Sequence[Mapping[str, object]]", topology["nodes"])
@@ -72,12 +71,15 @@ class Stage:
         return [str(members[index]["name"]) for index in owners[partition]]
 
     def state(self, way: Way) -> str:
-        """Return the link's state, ``up``, ``silent`` or ``down``, as the first node of ``way`` sees the second."""
+        """Return the state of a link (``up``, ``silent`` or ``down``) as reported by the first node of ``way``."""
         members = readiness(self.node(way[0]).http).get("members")
         return str(cast("Mapping[str, object]", members).get(way[1])) if isinstance(members, dict) else ""
 
     def wait_for(self, state: str, ways: Sequence[Way], limit_seconds: float) -> dict[Way, float]:
-        """Wait until each of ``ways`` has had that state; return after how many seconds, without those that had not."""
+        """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
+
+        Links that do not reach the state within ``limit_seconds`` are missing from the result.
+        """
         begun = monotonic()
         seen: dict[Way, float] = {}
         while len(seen) < len(ways) and monotonic() - begun < limit_seconds:

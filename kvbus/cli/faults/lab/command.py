@@ -1,4 +1,4 @@
-"""``kvbus lab``: the proof, one's own command in the lab, and the cuts that this command makes there."""
+"""``kvbus lab``: run the built-in scenario or a user's command, and create network partitions inside the lab."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ import typer
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, failures_shown, print_json, say
 
-# Three replicas must part into a side that meets W = 2 and one that does not; each node is a process of its own.
+# The scenario splits three replicas into a side that reaches W = 2 and a side that does not. The upper limit exists
+# because each node is a separate process.
 LEAST_NODES, MOST_NODES = 3, 9
 
 app = typer.Typer(
     invoke_without_command=True,
-    # What is no option of the lab's, --run alone, is a command's name.
+    # --run is a subcommand, so the parser must not reject it as an unknown option.
     context_settings={"ignore_unknown_options": True},
 )
 
 
 class _Wanted(NamedTuple):
-    """What stands before a command's name."""
+    """The options that precede the subcommand."""
 
     nodes: int
     output: Output
@@ -32,24 +33,26 @@ def lab(
     nodes: Annotated[int, typer.Option(min=LEAST_NODES, max=MOST_NODES, help="How many nodes.")] = LEAST_NODES,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Cut the network between real nodes, on Linux as root: each has a network namespace of its own.
+    """Test real network partitions, with each node in its own network namespace. Needs Linux and root.
 
-    Without a command: who answers on which side of a cut, who answers degraded,
-    who refuses, how long notice and recovery take. Each claim is checked.
-    Nothing is left behind, even after SIGKILL.
+    Without a command, the lab runs a built-in scenario and checks each result.
+    It shows which requests succeed, are degraded or are rejected on each side
+    of a network partition, and how long detection and recovery take.
+    The lab leaves nothing behind, even after SIGKILL.
     """
     context.obj = _Wanted(nodes, output)
     if context.invoked_subcommand is None:
         _enter(context.obj, [])
 
 
-# Named like an option, because it stands where options stand and everything after it is the user's.
+# This subcommand is named like an option because it appears among the options. All arguments after it belong to the
+# user's command.
 @app.command("--run", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 def run(
     context: typer.Context,
     command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="A program and its arguments, after --.")],
 ) -> None:
-    """Run a command of yours beside the nodes; it finds them by KVBUS_CONNECT, and cut and heal work in it."""
+    """Run your own command in the lab. KVBUS_CONNECT lists the nodes, and kvbus lab cut and heal are available."""
     _enter(cast("_Wanted", context.obj), command)
 
 
@@ -58,7 +61,7 @@ def cut(
     sides: Annotated[str, typer.Argument(metavar="SIDES", help='Such as "n1 | n2,n3", or one way: "n1 -> n2".')],
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Cut nodes off from nodes, inside a lab; cuts add up until heal."""
+    """Create a network partition from inside a lab. Network partitions are cumulative until kvbus lab heal."""
     from kvbus.cli.faults.lab.network import surrounding_network
     from kvbus.core.faults.partition_spec import parted_ways
 
@@ -74,7 +77,7 @@ def cut(
 
 @app.command()
 def heal(output: OutputOption = Output.TABLE) -> None:
-    """Take back all cuts, inside a lab; the nodes need a few seconds to find each other again."""
+    """Remove all network partitions from inside a lab. The nodes reconnect within a few seconds."""
     from kvbus.cli.faults.lab.network import surrounding_network
 
     with failures_shown(output):

@@ -1,15 +1,16 @@
-"""The namespaces around a lab, which the kernel takes down with all that is in them when the command ends.
+"""The Linux namespaces that isolate a lab. The kernel destroys them and their contents when the command exits.
 
 ::
 
-    kvbus lab                     the command that was typed
+    kvbus lab                     the command that the user ran
      └ unshare                    dies with its parent (parent-death signal)
         └ python -m kvbus.cli.faults.lab first process of a PID namespace, dies with its parent
            ├ node n1 …            die with the PID namespace
            └ the user's command
 
-Bridge, devices and rules live in a network namespace that has no name, the data in a tmpfs of a private mount
-namespace: nothing of them was ever on the host, so nobody has to remove it. The end may be a SIGKILL of any of these.
+The bridge, the devices and the nftables rules are in an anonymous network namespace. The data is on a tmpfs in a
+private mount namespace. Nothing is created on the host, so no cleanup is needed, even after a SIGKILL of any of these
+processes.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _ROOT = 0
 
 
 class _Trial(NamedTuple):
-    """A command that fails where the lab cannot be, and what fixes that."""
+    """A command that tests one requirement of the lab, and the fix to suggest if it fails."""
 
     command: tuple[str, ...]
     needs: str
@@ -84,14 +85,16 @@ class LabEnded(KvbusError):
 
 
 def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
-    """Run a lab of ``nodes`` nodes with the proof, or with ``command`` where there is one; return the exit code.
+    """Run a lab with ``nodes`` nodes and return its exit status.
+
+    The lab runs ``command``, or the built-in scenario if ``command`` is empty.
 
     Raises:
-        ConfigError: this machine or the command lacks something; nothing was made.
-        LabEnded: the lab was killed.
+        ConfigError: This machine lacks a requirement, or the command was not found. Nothing was created.
+        LabKilled: The lab was killed by a signal.
     """
     check_machine()
-    # Last on the PATH, so that a command finds kvbus even where sudo has forgotten its folder.
+    # Append the scripts directory, so that the user's command finds kvbus even if sudo has reset PATH.
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), sysconfig.get_path("scripts")))
     if command and shutil.which(command[0], path=path) is None:
         raise ConfigError(f"there is no command {command[0]!r}; write kvbus lab --run -- PROGRAM ARGUMENTS…")
@@ -110,9 +113,9 @@ def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
 
 
 def check_enclosed(lifeline: int) -> None:
-    """End this process where it is not in the lab's namespaces, or the command that holds ``lifeline`` has ended.
+    """Exit if this process is outside the lab's namespaces, or if the process that holds ``lifeline`` has exited.
 
-    That one may have died before the kernel was told to let the lab die with it.
+    The outer process may have died before the parent-death signal was set up.
     """
     if os.getpid() != 1:
         sys.exit("this is a part of kvbus lab; start that one")
@@ -122,18 +125,18 @@ def check_enclosed(lifeline: int) -> None:
 
 
 def leave_interrupts() -> None:
-    """Leave Ctrl-C, which everything at the terminal gets, to the others that get it.
+    """Ignore Ctrl-C in this process, and let the other foreground processes handle it.
 
-    A handler does it; a command would inherit the signal's being ignored.
+    This uses a handler that does nothing, because a child process would inherit ``SIG_IGN``.
     """
     signal.signal(signal.SIGINT, _leave_it)
 
 
 def check_machine() -> None:
-    """See that a lab can be made here; nothing is made, but for namespaces that are gone at once.
+    """Check that this machine can run a lab. The check creates only short-lived namespaces.
 
     Raises:
-        ConfigError: it cannot; the message says what is missing and how to get it.
+        ConfigError: A requirement is missing. The message names it and says how to get it.
     """
     check_user(sys.platform, os.geteuid())
     check_tools(os.environ.get("PATH", os.defpath))
@@ -141,10 +144,10 @@ def check_machine() -> None:
 
 
 def check_user(platform: str, user: int) -> None:
-    """See that there are network namespaces and that this user may make them.
+    """Check that the platform has network namespaces and that the user may create them.
 
     Raises:
-        ConfigError: not here.
+        ConfigError: The platform is not Linux, or the user is not root.
     """
     if platform != "linux":
         raise ConfigError(
@@ -156,10 +159,10 @@ def check_user(platform: str, user: int) -> None:
 
 
 def check_tools(path: str) -> None:
-    """See that every tool is on ``path``, which is written as the variable PATH.
+    """Check that all required tools are on ``path``, which has the format of the PATH variable.
 
     Raises:
-        ConfigError: one is not; the message names it and its package.
+        ConfigError: A tool is missing. The message names the tool and its package.
     """
     missing = [tool for tool in _PACKAGES if shutil.which(tool, path=path) is None]
     if missing:
@@ -171,7 +174,7 @@ def check_tools(path: str) -> None:
 
 
 def _check_kernel() -> None:
-    """Try each thing that the lab will do, in namespaces that are gone at once."""
+    """Test each kernel feature that the lab needs, in short-lived namespaces."""
     for trial in _TRIALS:
         done = subprocess.run((*_ENTER, *trial.command), capture_output=True, text=True, check=False)
         if done.returncode:
@@ -180,4 +183,4 @@ def _check_kernel() -> None:
 
 
 def _leave_it(number: int, frame: FrameType | None) -> None:
-    """Take a signal that is for others."""
+    """Ignore the signal."""

@@ -1,8 +1,8 @@
-"""The lab's network: one bridge, one namespace a node, and the directions that are cut.
+"""The lab's network: one bridge, one network namespace per node, and the set of blocked directions.
 
-Every frame between two nodes crosses the bridge, where nftables sees both ports; so one set of (sender, receiver) holds
-all cuts, also those in one direction. A process beside the nodes talks over the bridge's own address, which no cut
-concerns: it reaches every node at all times, as somebody who watches.
+Every frame between two nodes crosses the bridge, where nftables sees both ports. A single set of (sender, receiver)
+pairs therefore describes all network partitions, including one-way ones. A process outside the nodes' namespaces uses
+the bridge's own address. The rules do not apply to that address, so the process can always reach every node.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
 
 LAB_VARIABLE = "KVBUS_LAB"
-# A tmpfs on every Linux, and one that nobody misses while another one covers it.
+# This is a tmpfs on every Linux system, and the lab can safely mount another one over it.
 DATA_MOUNT = "/dev/shm"
 _FOLDER = Path(DATA_MOUNT, "kvbus-lab")
 _BRIDGE = "kvbus-lab"
 _BRIDGE_ADDRESS = "10.77.0.254/24"
 _OUTER = "outer"
 _TABLE = "bridge kvbus_lab"
-# Address resolution passes: without it a cut in one direction turns into one in both after some seconds.
+# ARP is always allowed. Otherwise a one-way network partition would become a two-way one after a few seconds.
 _RULES = f"""
 table {_TABLE} {{
     set cut {{ type ifname . ifname; }}
@@ -39,35 +39,35 @@ BRIDGE_RULES = _RULES
 
 
 def address_of(number: int) -> str:
-    """Return the IPv4 address of the ``number``-th node (from 0)."""
+    """Return the IPv4 address of a node, given its zero-based index."""
     return f"10.77.0.{number + 1}"
 
 
 class Network:
-    """A lab's network, as seen from any of its namespaces. ``names``: the nodes', in their order."""
+    """A lab's network, usable from any of its namespaces. ``names`` lists the nodes in order."""
 
     def __init__(self, folder: Path, names: Sequence[str]) -> None:
         self.folder = folder
         self.names = list(names)
 
     def inside(self, name: str) -> list[str]:
-        """Return the words in front of a command that run it in the namespace of the node ``name``."""
+        """Return the prefix that runs a command in the network namespace of the node ``name``."""
         return ["nsenter", f"--net={self._namespace(name)}"]
 
     def cut(self, ways: Sequence[Way]) -> None:
-        """Drop what passes in these directions, beside all that is dropped already."""
+        """Drop all traffic in these directions, in addition to the directions that are already blocked."""
         pairs = ", ".join(f'"{sender}" . "{receiver}"' for sender, receiver in ways)
         self._nft(f"add element {_TABLE} cut {{ {pairs} }}")
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Remove all network partitions."""
         self._nft(f"flush set {_TABLE} cut")
 
     def build(self) -> None:
-        """Make the folder, the bridge and the nodes' namespaces, in fresh outer namespaces.
+        """Create the directory, the bridge and the nodes' namespaces. The caller must be in fresh outer namespaces.
 
         Raises:
-            ConfigError: a step fails; the message holds the tool's own words.
+            ConfigError: A step failed. The message includes the tool's error output.
         """
         _run(["mount", "--types", "tmpfs", "kvbus-lab", DATA_MOUNT])
         self._namespace(_OUTER).parent.mkdir(parents=True)
@@ -85,7 +85,7 @@ class Network:
         self._nft(_RULES)
 
     def _join(self, name: str, address: str) -> None:
-        """Make one node's namespace and plug it into the bridge; the bridge's port has the node's name."""
+        """Create a node's namespace and connect it to the bridge. The bridge port is named after the node."""
         place = self._namespace(name)
         place.touch()
         _run(["unshare", f"--net={place}", "true"])
@@ -105,12 +105,12 @@ class Network:
         return self.folder / "net" / name
 
     def _nft(self, text: str) -> None:
-        # Whoever runs in a node's namespace cuts as well, and the rules are in the outer one.
+        # The caller may be in a node's namespace, but the rules are in the outer namespace.
         _run([*self.inside(_OUTER), "nft", "-f", "-"], text)
 
 
 def new_network(count: int) -> Network:
-    """Return the network of a lab of ``count`` nodes, n1 to the last; it is not built yet."""
+    """Return an unbuilt network for ``count`` nodes named n1, n2 and so on."""
     return Network(_FOLDER, [f"n{number + 1}" for number in range(count)])
 
 
@@ -118,7 +118,7 @@ def surrounding_network() -> Network:
     """Return the network of the lab that this process runs in.
 
     Raises:
-        ConfigError: it runs in none.
+        ConfigError: This process is not running in a lab.
     """
     named = os.environ.get(LAB_VARIABLE)
     if not named:
@@ -136,7 +136,7 @@ def _run(command: Sequence[str], *lines: str) -> None:
     """Run a tool with ``lines`` on its standard input.
 
     Raises:
-        ConfigError: it failed.
+        ConfigError: The tool failed.
     """
     done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
     if done.returncode:

@@ -1,4 +1,4 @@
-"""Somebody who asks single nodes of a stage, times their answers, checks them and writes them down."""
+"""The lab's observer, which sends requests to individual nodes and times, checks and records the replies."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from kvbus.errors import ClientError
 
 
 class Witness:
-    """Asks the nodes of ``stage`` about two keys; ``network`` is the state of the network that its rows name.
+    """Sends requests for two keys to the nodes of ``stage`` and records the results in ``report``.
 
-    ``key`` is written and read, ``refused_key`` is there for writes that are refused or end unknown.
+    ``key`` is written and read. ``refused_key`` is used for writes that are rejected or have an unknown outcome. The
+    ``network`` attribute describes the current state of the network and labels each recorded row.
 
-    Its clients stand beside the nodes, where no cut concerns them, and talk to one node each: so what is answered is
-    that node's side of the cut alone. Its probes run inside the nodes' namespaces.
+    The clients run outside the nodes' namespaces, so network partitions do not affect them. Each client connects to a
+    single node, so a reply reflects only that node's side of the network partition. The TCP and UDP probes run inside
+    the nodes' namespaces.
     """
 
     def __init__(self, stage: Stage, report: Report, key: bytes, refused_key: bytes) -> None:
@@ -47,20 +49,20 @@ class Witness:
         self._open.close()
 
     def put(self, through: str, value: bytes, expected: str, *, ctx: bytes | None, w: int | None = None) -> PutReply:
-        """Write ``value`` in place of what ``ctx`` covers; see that the answer is as expected.
+        """Write ``value``, replacing the versions that ``ctx`` covers, and check the outcome.
 
         Raises:
-            LabFailed: it is not.
+            LabFailed: The outcome differs from ``expected``.
         """
         demand = "" if w is None else f" --w {w}"
         act = partial(self._clients[through].put, self.key, value, ctx=ctx, w=w)
         return cast("PutReply", self._asked(f"put {value.decode()}{demand}", through, act, expected))
 
     def get(self, through: str, values: Sequence[bytes], expected: str, *, r: int | None = None) -> GetReply:
-        """Read; see that the answer and the values are as expected.
+        """Read the key, and check the outcome and the values.
 
         Raises:
-            LabFailed: they are not.
+            LabFailed: The outcome differs from ``expected``, or the values differ from ``values``.
         """
         demand = "" if r is None else f" --r {r}"
         act = partial(self._clients[through].get, self.key, r=r)
@@ -70,19 +72,19 @@ class Witness:
         return found
 
     def refused(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
-        """Demand ``w`` copies, which this side cannot give; see that it says so in one of the expected ways.
+        """Write with a strict quorum of ``w`` that this side cannot reach, and check that the write fails.
 
         Raises:
-            LabFailed: it does not.
+            LabFailed: The write did not fail with one of the ``expected`` error codes.
         """
         act = partial(self._clients[through].put, self._refused_key, b"X", w=w, deadline_ms=deadline_ms)
         self._asked(f"put X --w {w}", through, act, *expected)
 
     def connects(self, source: str, target: str, expected: bool) -> None:
-        """See whether TCP connects one node's namespace to another node, as expected.
+        """Check whether a TCP connection can be opened from the namespace of ``source`` to the node ``target``.
 
         Raises:
-            LabFailed: not so.
+            LabFailed: The result differs from ``expected``.
         """
         host = address_of(self._stage.network.names.index(target))
         port = int(self._stage.node(target).client.rpartition(":")[2])
@@ -90,20 +92,20 @@ class Witness:
         self._probed(f"TCP {source} → {target}", act, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s")
 
     def arrives(self, source: str, target: str, expected: bool) -> None:
-        """See whether a datagram gets from one node's namespace to another's, as expected.
+        """Check whether a UDP datagram from the namespace of ``source`` reaches the namespace of ``target``.
 
         Raises:
-            LabFailed: not so.
+            LabFailed: The result differs from ``expected``.
         """
         host = address_of(self._stage.network.names.index(target))
         act = partial(probe.arrives, self._stage.network, source, target, host)
         self._probed(f"UDP {source} → {target}", act, expected, "arrives", "is lost")
 
     def becomes(self, state: str, ways: Sequence[Way], limit_seconds: float) -> dict[Way, float]:
-        """Wait until each link of ``ways`` has had the state ``up`` or ``down``; return after how many seconds.
+        """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
 
         Raises:
-            LabFailed: one has not had it within ``limit_seconds``.
+            LabFailed: A link did not reach the state within ``limit_seconds``.
         """
         seen = self._stage.wait_for(state, ways, limit_seconds)
         late = [f"{name} sees {other} {state}" for name, other in ways if (name, other) not in seen]
@@ -111,10 +113,10 @@ class Witness:
         return seen
 
     def hears(self, name: str, other: str) -> None:
-        """See that one node hears another.
+        """Check that the node ``name`` does not report its link to ``other`` as down.
 
         Raises:
-            LabFailed: it does not.
+            LabFailed: The link is down.
         """
         check(self._stage.state((name, other)) != "down", f"{name} hears {other}")
 

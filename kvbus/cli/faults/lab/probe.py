@@ -1,6 +1,6 @@
-"""A TCP connection or a datagram between two nodes' namespaces: what the cut does to anybody there, not only to kvbus.
+"""TCP and UDP probes between two nodes' namespaces, which show that a network partition affects all programs.
 
-This file is run by itself in a namespace, with nothing but the standard library.
+This file runs as a script inside a namespace, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ _SCRIPT = (sys.executable, "-I", "-S", __file__)
 
 
 def connects(network: Network, source: str, host: str, port: int) -> bool:
-    """Say whether TCP gets a connection from the namespace ``source`` to ``host`` within a second."""
+    """Return whether a TCP connection from the namespace ``source`` to ``host`` opens within a second."""
     done = subprocess.run([*network.inside(source), *_SCRIPT, "connect", host, str(port)], check=False)
     return _arrived(done.returncode)
 
 
 def arrives(network: Network, source: str, receiver: str, host: str) -> bool:
-    """Say whether a datagram from the namespace ``source`` comes to ``receiver``, which has the address ``host``."""
+    """Return whether a datagram from the namespace ``source`` reaches ``receiver``, whose address is ``host``."""
     words = [*network.inside(receiver), *_SCRIPT, "receive", host, str(_DATAGRAM_PORT)]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as waiting:
         assert waiting.stdout is not None

@@ -1,4 +1,4 @@
-"""What the proof saw and measured, and the claims that it checks."""
+"""The report of the lab's scenario: its observations, measured durations and checks."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ Outcome = PutReply | GetReply | ClientError
 
 
 class LabFailed(KvbusError):
-    """The cluster did not do what the proof claims."""
+    """The cluster did not behave as the scenario expects."""
 
 
 def check(condition: bool, claim: str) -> None:
-    """See that a claim holds.
+    """Check one expectation of the scenario.
 
     Raises:
-        LabFailed: it does not.
+        LabFailed: ``condition`` is false.
     """
     if not condition:
         raise LabFailed(f"not so: {claim}")
 
 
 def verdict(outcome: Outcome) -> str:
-    """Return what a request came to: ``ok``, ``degraded`` or the code of its error."""
+    """Return the result of a request: ``ok``, ``degraded`` or its error code."""
     if isinstance(outcome, ClientError):
         return outcome.code
     return "degraded" if outcome.degraded else "ok"
@@ -35,7 +35,7 @@ def verdict(outcome: Outcome) -> str:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Seen:
-    """One thing that was tried; ``ms`` is how long the answer took, where a client asked."""
+    """One request or probe and its result. ``ms`` is the request's latency, and None for a probe."""
 
     network: str
     tried: str
@@ -46,7 +46,7 @@ class Seen:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Measured:
-    """One duration; ``name`` is its key in JSON."""
+    """A measured duration. ``name`` is its key in JSON, and ``what`` is its label in the table."""
 
     name: str
     what: str
@@ -55,7 +55,7 @@ class Measured:
 
 @dataclass(slots=True)
 class Report:
-    """All rows, in the order in which they came."""
+    """The observations and measurements of one run, in chronological order."""
 
     seen: list[Seen] = field(default_factory=list[Seen])
     measured: list[Measured] = field(default_factory=list[Measured])
@@ -65,7 +65,7 @@ class Report:
         self.measured.append(Measured(name=name, what=what, seconds=seconds))
 
     def show(self, names: Sequence[str], output: Output) -> None:
-        """Print it all: two tables, or one JSON object."""
+        """Print the report as two tables or as one JSON object."""
         if output is Output.JSON:
             durations = {row.name: round(row.seconds, 3) for row in self.measured}
             print_json({"nodes": list(names), "seen": [asdict(row) for row in self.seen], "seconds": durations})
@@ -77,7 +77,7 @@ class Report:
             table(["measured", "seconds"], [[row.what, f"{row.seconds:.2f}"] for row in self.measured])
 
     def _rows(self) -> list[list[str]]:
-        """Return the rows; the network's state stands only where it changes."""
+        """Return the table rows. The state of the network appears only in rows where it changes."""
         before = [None, *(row.network for row in self.seen)]
         return [
             [
@@ -92,7 +92,7 @@ class Report:
 
 
 def answer_text(outcome: Outcome) -> str:
-    """Write an outcome down for people."""
+    """Format an outcome for the report."""
     if isinstance(outcome, NoQuorum):
         alive, required = outcome.details["alive"], outcome.details["required"]
         return f"refused (no_quorum): {alive} of {required} reachable, nothing was done"

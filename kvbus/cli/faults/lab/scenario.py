@@ -1,4 +1,4 @@
-"""The proof: what a cut, its heal, and a cut in one direction do to a cluster. Each claim is checked."""
+"""The lab's built-in scenario, which checks a two-way and a one-way network partition and the recovery from each."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from kvbus.cli.faults.lab.observer import Witness
 from kvbus.cli.faults.lab.report import Report
 from kvbus.core.faults.partition_spec import parted_ways
 
-# A node that hears nothing drops the link after 1.5 s, and sends a heartbeat each half second. A new connection may
-# first wait for pauses of TCP and of ZeroMQ that have doubled meanwhile.
+# A node sends a heartbeat every 0.5 s and drops a link after 1.5 s of silence. Reconnecting may take longer, because
+# the retry intervals of TCP and ZeroMQ double during the network partition.
 _NOTICED_SECONDS = 6.0
 _RECOVERED_SECONDS = 20.0
-# Short enough for the answer to come before the cut is noticed.
+# This deadline expires before the node detects the network partition.
 _BEFORE_NOTICED_MS = 600
 _ALL_COPIES = 3
 
 
 def prove(stage: Stage, report: Report, tell: Callable[[str], None]) -> None:
-    """Play all acts on a started stage; what is seen and measured goes to ``report``, a headline for each to ``tell``.
+    """Run the scenario on a started cluster. Results go to ``report``, and each step's headline goes to ``tell``.
 
     Raises:
-        LabFailed: a claim does not hold.
+        LabFailed: A check failed.
     """
     lone = stage.network.names[0]
     with Witness(stage, report, _key_on(stage, lone, "cart"), _key_on(stage, lone, "demand")) as witness:
@@ -32,7 +32,10 @@ def prove(stage: Stage, report: Report, tell: Callable[[str], None]) -> None:
 
 
 class _Proof:
-    """The acts. ``lone`` is cut off, ``far`` and ``third`` hold the other copies of the key."""
+    """The steps of the scenario.
+
+    ``lone`` is the isolated node, and ``far`` and ``third`` are the key's other owners.
+    """
 
     def __init__(self, stage: Stage, witness: Witness, tell: Callable[[str], None]) -> None:
         self._network = stage.network
@@ -55,7 +58,7 @@ class _Proof:
         self._witness.connects(self._lone, self._far, True)
 
     def _parted(self) -> None:
-        """Cut one node off; write on both sides, before and after the cut is noticed."""
+        """Isolate one node and write on both sides, before and after the network partition is detected."""
         witness, names = self._witness, self._network.names
         sides = f"{self._lone} | {','.join(names[1:])}"
         seen = witness.get(self._far, [b"old"], "ok")
@@ -64,7 +67,7 @@ class _Proof:
         self._network.cut(ways)
         begun = monotonic()
         witness.put(self._lone, b"A", "degraded", ctx=seen.ctx)
-        # Where this machine stalls, the cut is noticed first.
+        # If this machine stalls, the node detects the network partition first and replies with no_quorum.
         witness.refused(self._lone, 2, "timeout", "no_quorum", deadline_ms=_BEFORE_NOTICED_MS)
         spent = monotonic() - begun
         noticed = witness.becomes("down", ways, _NOTICED_SECONDS)
@@ -87,9 +90,10 @@ class _Proof:
         self._witness.get(self._far, [b"A+B"], "ok", r=_ALL_COPIES)
 
     def _parted_one_way(self) -> None:
-        """Lose what one node sends to another; a third node hears both.
+        """Drop the traffic from one node to another, while a third node stays connected to both.
 
-        What comes back passes, as the datagram shows, but TCP stalls without acknowledgements and opens no connection.
+        The reverse direction still works, as the datagram shows. TCP nevertheless stalls without acknowledgements and
+        cannot open a connection.
         """
         witness, lone, far = self._witness, self._lone, self._far
         way = f"{lone} -> {far}"
@@ -123,6 +127,6 @@ class _Proof:
 
 
 def _key_on(stage: Stage, name: str, word: str) -> bytes:
-    """Return the first of ``word``, ``word-1``, … that the node ``name`` holds a copy of."""
+    """Return the first of the keys ``word``, ``word-1``, … that has a replica on the node ``name``."""
     keys = (f"{word}-{number}".encode() if number else word.encode() for number in count())
     return next(key for key in keys if name in stage.replicas(key))
