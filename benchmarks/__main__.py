@@ -16,7 +16,7 @@ from rich.console import Console
 from benchmarks.bars import BARS, Bar, scenarios
 from benchmarks.closed_loop import Run, measure
 from benchmarks.machine import STOLEN_PERCENT, facts
-from benchmarks.measurement import KEYS, VALUE_BYTES, BenchmarkError, Scenario
+from benchmarks.measurement import KEYS, VALUE_BYTES, BenchmarkError, Scenario, display_name
 from benchmarks.processes import CHECKOUT, Children
 from benchmarks.report import BarRow, bar_rows, document, scenario_rows
 from benchmarks.tables import print_bars, print_scenarios
@@ -25,13 +25,14 @@ _FULL = (5, 3.0)
 _QUICK = (2, 1.5)
 _TERMINAL_COLUMNS = 110
 _NOTES = (
-    "Puts overwrite {keys:,} keys with values of {value} B; with ctx: each carries the context of this client's last "
-    "put to its key. Bare DEALERs: one to each node, asked in turn, with one operation a frame or 16 in an mput.",
-    "Unpacked: by a client of its own with keys of its own, one operation a frame instead of all that was issued in "
-    "one turn of the client's loop. etcd's gets are "
-    "linearizable; a Redis put is SET and WAIT 1 with the log synced at every write.",
-    "Ratios are taken round by round; the median of {rounds} rounds of {seconds:g} s counts. "
-    "Other work on this machine shows as a wide spread.",
+    "Puts overwrite {keys:,} keys with values of {value} B.",
+    "With ctx: each put carries the context of the client's last put to that key.",
+    "Plain sockets: one DEALER socket per node, used round-robin, with one operation per frame or 16 per mput.",
+    "Unpacked: a separate client with separate keys sends one operation per frame. By default, the client packs all "
+    "operations from one iteration of its event loop into a frame.",
+    "The etcd gets are linearizable. A Redis put is SET followed by WAIT 1, with an fsync on every write.",
+    "Each ratio is calculated per round, and the result is the median of {rounds} rounds of {seconds:g} s. "
+    "A wide range suggests other load on this machine.",
 )
 
 
@@ -49,23 +50,26 @@ class Plan:
         """Select the targets whose names contain ``only``, and the scenarios that they need. None selects all."""
         if only is None:
             return cls(scenarios=scenarios(), bars=list(BARS), rounds=rounds, seconds=seconds)
-        bars = [bar for bar in BARS if only in bar.name]
+        bars = [bar for bar in BARS if only in bar.name or only in display_name(bar.name)]
         if not bars:
-            raise typer.BadParameter(f"no bar's name holds {only!r}; bars: {'; '.join(bar.name for bar in BARS)}")
+            names = "; ".join(display_name(bar.name) for bar in BARS)
+            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
         needed = [scenario for scenario in scenarios() if any(scenario in (bar.ours, bar.theirs) for bar in bars)]
         return cls(scenarios=needed, bars=bars, rounds=rounds, seconds=seconds)
 
 
 def main(
-    quick: Annotated[bool, typer.Option("--quick", help="2 rounds of 1.5 s.")] = False,
-    rounds: Annotated[int | None, typer.Option(min=1, help=f"Rounds.  [default: {_FULL[0]}]")] = None,
-    seconds: Annotated[float | None, typer.Option(min=0.1, help=f"Seconds a loop.  [default: {_FULL[1]:g}]")] = None,
-    only: Annotated[str | None, typer.Option(help="Only bars whose names hold this text.")] = None,
-    json_file: Annotated[Path | None, typer.Option("--json", help="Write all figures to this file.")] = None,
+    quick: Annotated[bool, typer.Option("--quick", help="Run 2 rounds of 1.5 s.")] = False,
+    rounds: Annotated[int | None, typer.Option(min=1, help=f"The number of rounds.  [default: {_FULL[0]}]")] = None,
+    seconds: Annotated[
+        float | None, typer.Option(min=0.1, help=f"Seconds per measurement.  [default: {_FULL[1]:g}]")
+    ] = None,
+    only: Annotated[str | None, typer.Option(help="Measure only the targets whose names contain this text.")] = None,
+    json_file: Annotated[Path | None, typer.Option("--json", help="Write all results to this file.")] = None,
     folder: Annotated[
-        Path, typer.Option("--dir", help="Where data lie while it runs; a real disk, or syncs cost nothing.")
+        Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
     ] = CHECKOUT / ".bench",
-    check: Annotated[bool, typer.Option("--check", help="Exit with 1 unless every floor is met.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Exit with status 1 unless every floor is met.")] = False,
 ) -> None:
     """Compare kvbus with etcd and Redis. Systems that are not installed are skipped."""
     default_rounds, default_seconds = _QUICK if quick else _FULL
@@ -91,7 +95,7 @@ def main(
         console.print(str(error), style="red", markup=False)
         sys.exit(2)
     except KeyboardInterrupt:
-        console.print("interrupted; everything is stopped", style="red")
+        console.print("interrupted; all processes have been stopped", style="red")
         sys.exit(130)
     rows = _report(console, plan, run, machine, json_file)
     if check and not all(row.passed for row in rows):
@@ -101,7 +105,7 @@ def main(
 def _report(console: Console, plan: Plan, run: Run, machine: dict[str, object], json_file: Path | None) -> list[BarRow]:
     rows = bar_rows(plan.bars, run.results)
     print_scenarios(console, scenario_rows(run.results))
-    print_bars(console, rows, title="Bars (AP but where CP is said, W = R = 2, fsynced)")
+    print_bars(console, rows, title="kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)")
     for name, reason in run.skipped.items():
         console.print(f"{name} was not measured: {reason}", markup=False)
     for note in _NOTES:
@@ -109,13 +113,12 @@ def _report(console: Console, plan: Plan, run: Run, machine: dict[str, object], 
         console.print(text, style="dim", highlight=False)
     if run.disturbed:
         console.print(
-            f"Made again, because the host took more than {STOLEN_PERCENT:g} % of the processors: {run.disturbed} "
-            "measurements.",
+            f"Measurements repeated because CPU steal exceeded {STOLEN_PERCENT:g} %: {run.disturbed}.",
             style="dim",
         )
     idle = ", ".join(f"{name} {percent:g} %" for name, percent in run.idle_percent.items())
     if idle:
-        console.print(f"All servers stay up; one core's share that each takes when idle: {idle}.", style="dim")
+        console.print(f"All servers keep running. Idle CPU usage, as a share of one core: {idle}.", style="dim")
     if json_file is not None:
         settings = {
             "rounds": plan.rounds, "seconds": plan.seconds, "keys": KEYS, "value_bytes": VALUE_BYTES,

@@ -41,7 +41,9 @@ def main() -> int:
     parser.add_argument("--keys", type=int, default=10_000_000)
     parser.add_argument("--gets", type=int, default=200_000)
     parser.add_argument("--budget-mib", type=int, default=256)
-    parser.add_argument("--folder", help="where the data go; a temporary folder when absent")
+    parser.add_argument(
+        "--folder", help="the parent directory for the data (default: the system's temporary directory)"
+    )
     chosen = parser.parse_args()
     with TemporaryDirectory(dir=chosen.folder) as folder:
         return _run(Path(folder) / "data", chosen.keys, chosen.gets, chosen.budget_mib * _MIB)
@@ -62,7 +64,7 @@ class Bounds:
     def check(self, what: str, measured: float, bound: float, *, at_least: bool = False) -> None:
         """Print a measurement and its bound, and record a violation."""
         holds = measured >= bound if at_least else measured <= bound
-        print(f"  {what}: {measured:,.4g} (bound {bound:,.4g}){'' if holds else '  BROKEN'}", flush=True)
+        print(f"  {what}: {measured:,.4g} (bound {bound:,.4g}){'' if holds else '  VIOLATED'}", flush=True)
         if not holds:
             self.broken.append(what)
 
@@ -136,15 +138,15 @@ def _run(folder: Path, keys: int, gets: int, budget_bytes: int) -> int:
     _read_by_zipf(store, keys, gets, bounds)
     memory.stop()
     shown = " + ".join(f"{part // _MIB}" for part in memory.parts)
-    print(f"most RssAnon, this process + worker: {shown} MiB")
+    print(f"peak RssAnon, this process + worker: {shown} MiB")
     bounds.check("RssAnon, MiB", memory.most / _MIB, (budget_bytes + _BEYOND_BUDGET_BYTES) / _MIB)
     store.close()
     begun = monotonic()
     again = EngineStore(folder, workload, memory_bytes=budget_bytes)
     assert again.get(key_of(1)) is not None
-    bounds.check("restart until the first get, s", monotonic() - begun, _RESTART_SECONDS)
+    bounds.check("time from restart to the first get, s", monotonic() - begun, _RESTART_SECONDS)
     again.close()
-    print(f"broken: {', '.join(bounds.broken)}" if bounds.broken else "all bounds hold")
+    print(f"violated: {', '.join(bounds.broken)}" if bounds.broken else "all bounds hold")
     return 1 if bounds.broken else 0
 
 
@@ -185,7 +187,7 @@ def _read(store: EngineStore, keys: int, gets: int, bounds: Bounds) -> None:
     print(f"gets of absent keys: {gets / (monotonic() - begun):,.0f}/s")
     after = store.engine.stats()
     asked, wrong = (after[name] - before[name] for name in ("bloom_probes", "bloom_false_positives"))
-    bounds.check("filters' false positives", wrong / asked, 1.5 * _FALSE_POSITIVE_THEORY)
+    bounds.check("Bloom filter false positive rate", wrong / asked, 1.5 * _FALSE_POSITIVE_THEORY)
 
 
 def _read_by_zipf(store: EngineStore, keys: int, gets: int, bounds: Bounds) -> None:
@@ -197,7 +199,7 @@ def _read_by_zipf(store: EngineStore, keys: int, gets: int, bounds: Bounds) -> N
     print(f"full scan: {found / (monotonic() - begun):,.0f} keys/s")
     assert found == keys
     after = _hit_ratio(store, zipf, gets // 4)
-    print(f"Zipf {_ZIPF}: gets that read nothing from the disk {before:.3f}, right after the scan {after:.3f}")
+    print(f"Zipf {_ZIPF}: share of gets without a disk read {before:.3f}, right after the scan {after:.3f}")
     bounds.check("hit ratio after / before a full scan", after / before, 0.95, at_least=True)
 
 

@@ -73,7 +73,7 @@ def measure(
             run.disturbed += disturbed
             run.results[scenario].append(sample)
             speed = f"{sample.ops_per_second:,.0f} ops/s"
-            say(f"round {number + 1}/{rounds}  {scenario.label}, {scenario.outstanding} open: {speed}")
+            say(f"round {number + 1}/{rounds}  {scenario.label}, {scenario.outstanding} in flight: {speed}")
 
 
 def _idle_percent(running: Sequence[System]) -> dict[SystemName, float]:

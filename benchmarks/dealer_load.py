@@ -55,7 +55,7 @@ class DealerLoad:
         for first in range(0, KEYS, _FILLED_AT_ONCE):
             self._ask("mput", _KEYS[first : first + _FILLED_AT_ONCE])
             ready = self._poller.poll(_SILENCE_MS)
-            failures = _failures(self._take(ready[0][0])[0]) if ready else ["a node does not answer"]
+            failures = _failures(self._take(ready[0][0])[0]) if ready else ["a node did not respond"]
             if failures:
                 raise BenchmarkError(f"the keys could not be written: {failures[0]}")
 

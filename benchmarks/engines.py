@@ -56,7 +56,7 @@ def main() -> None:
             for name in ("lsm", "control")
         ]
         shown = [f"{ratio.median:.2f} ({ratio.least:.2f}-{ratio.greatest:.2f})" for ratio in ratios]
-        print(f"{scenario.op}, {scenario.outstanding} open: lsm / memory {shown[0]}, memory / memory {shown[1]}")
+        print(f"{scenario.op}, {scenario.outstanding} in flight: lsm / memory {shown[0]}, memory / memory {shown[1]}")
 
 
 if __name__ == "__main__":

@@ -18,9 +18,9 @@ _USUAL_SECONDS = 60
 
 
 def main(
-    mode: Annotated[str, typer.Option(help="ap or cp.")] = "ap",
-    keys: Annotated[int, typer.Option(min=1)] = 1_000_000,
-    refill: Annotated[bool, typer.Option("--refill", help="Empty a node instead of adding one.")] = False,
+    mode: Annotated[str, typer.Option(help="The keyspace mode: ap or cp.")] = "ap",
+    keys: Annotated[int, typer.Option(min=1, help="The number of keys to load.")] = 1_000_000,
+    refill: Annotated[bool, typer.Option("--refill", help="Empty and rebuild a node instead of adding one.")] = False,
 ) -> None:
     """Measure client latency during rebalancing, or the time to rebuild an emptied node."""
     with TemporaryCluster(3, {"default": {"mode": mode}}) as cluster:
@@ -28,17 +28,17 @@ def main(
             write_all(client, keys)
         wait_until_quiet(cluster)
         if refill:
-            print(f"an emptied node has {keys:,} keys back after {_refill(cluster):.0f} s")
+            print(f"an emptied node rebuilt {keys:,} keys in {_refill(cluster):.0f} s")
         else:
             _join(cluster, keys)
-        print("most memory of each node, MiB:", *(_peak_mib(node.pid) for node in cluster.nodes.values()))
+        print("peak memory of each node, MiB:", *(_peak_mib(node.pid) for node in cluster.nodes.values()))
 
 
 def _join(cluster: TemporaryCluster, keys: int) -> None:
     measure = partial(under_load, [node.client for node in cluster.nodes.values()], keys)
     print("before:", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
     with cluster.client(cluster.add()) as client:
-        print("join:  ", measure(partial(wait_for, "the moves", lambda: not client.stats()["moving_replicas"])))
+        print("join:  ", measure(partial(wait_for, "rebalancing", lambda: not client.stats()["moving_replicas"])))
     print("after: ", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
 
 
@@ -48,7 +48,7 @@ def _refill(cluster: TemporaryCluster) -> float:
     shutil.rmtree(node.data_dir)
     Path(node.data_dir).mkdir()
     cluster.launch(node.name)
-    return wait_for("the node's data", lambda: readiness(node.http).get("ready") is True)
+    return wait_for("the rebuild", lambda: readiness(node.http).get("ready") is True)
 
 
 def _peak_mib(pid: int | None) -> int:

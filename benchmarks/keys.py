@@ -54,9 +54,10 @@ def main() -> None:
     for op, packing in loops:
         before, after = plain[op, packing], locked[op, packing]
         ratio = Spread.of([with_keys / without for with_keys, without in zip(after, before, strict=True)])
-        frames = "packed" if packing else "each in a frame of its own"
-        shown = f"{Spread.of(before).median:.0f} µs, with keys {Spread.of(after).median:.0f} µs"
-        print(f"{op}, {_OPEN} open, {frames}: {shown}, x {ratio.median:.2f} ({ratio.least:.2f}-{ratio.greatest:.2f})")
+        frames = "packed" if packing else "one per frame"
+        shown = f"{Spread.of(before).median:.0f} µs, encrypted {Spread.of(after).median:.0f} µs"
+        factor = f"{ratio.median:.2f} ({ratio.least:.2f}-{ratio.greatest:.2f})"
+        print(f"{op}, {_OPEN} in flight, {frames}: {shown}, x {factor}")
 
 
 if __name__ == "__main__":

@@ -24,6 +24,11 @@ Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs"]
 """
 
 
+def display_name(name: str) -> str:
+    """Return the name of a scenario or target for printed output. JSON output keeps the original name."""
+    return name.replace("bare DEALERs", "plain sockets")
+
+
 class BenchmarkError(Exception):
     """A system cannot be started or measured. The message names the fix if there is one."""
 
@@ -41,7 +46,7 @@ class Scenario:
     def label(self) -> str:
         """The scenario's display name, such as ``kvbus put, unpacked``."""
         op = "" if self.op == self.system else f" {self.op}"
-        return f"{self.system}{op}" if self.way == "packed" else f"{self.system}{op}, {self.way}"
+        return f"{self.system}{op}" if self.way == "packed" else f"{self.system}{op}, {display_name(self.way)}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -89,10 +89,10 @@ def measure(count: int, partitions: int, racks: int, weights: str, replicas: Rep
 
 def main() -> None:
     """Print the table."""
-    grid = Grid(title="placement: load, bound and moves", caption="(racks): the rack rule asks for more than the share")
+    grid = Grid(title="placement: load, bound and moves", caption="(racks): the rack rule raises the bound")
     for heading in ("nodes", "Q", "N", "weights", "racks", "share", "load", "load/share", "bound"):
         grid.add_column(heading, justify="right", no_wrap=True)
-    for heading in ("add: moved/least", "remove: moved/own", "then load", "cold ms", "add ms"):
+    for heading in ("add: moved/minimum", "remove: moved/minimum", "final load", "cold ms", "add ms"):
         grid.add_column(heading, justify="right", no_wrap=True)
     plans: list[tuple[Replicas, int]] = [(3, 1), (3, 3)]
     for (count, partitions), weights, (replicas, racks) in product(SIZES, WEIGHTS, plans):

@@ -80,7 +80,7 @@ class Children:
                 socket.create_connection((HOST, port), timeout=1).close()
             except OSError:
                 if process.poll() is not None or monotonic() >= give_up:
-                    raise BenchmarkError(f"{name} does not serve port {port}:\n{tail(self.log(name))}") from None
+                    raise BenchmarkError(f"{name} is not listening on port {port}:\n{tail(self.log(name))}") from None
                 sleep(_POLL_SECONDS)
             else:
                 return
@@ -113,7 +113,7 @@ class Conversation:
         except BrokenPipeError:
             pass
         if not line:
-            raise BenchmarkError(f"{self._name} gave no answer to {dict(request)!r}:\n{tail(self._log)}")
+            raise BenchmarkError(f"{self._name} did not respond to {dict(request)!r}:\n{tail(self._log)}")
         return cast("dict[str, object]", json.loads(line))
 
 
@@ -136,7 +136,7 @@ def run(command: Sequence[str], seconds: float) -> str:
     try:
         printed, said = process.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:
-        raise BenchmarkError(f"{' '.join(command)} did not end within {seconds:.0f} s") from None
+        raise BenchmarkError(f"{' '.join(command)} did not finish within {seconds:.0f} s") from None
     finally:
         _interrupt(process)
     if process.returncode:
@@ -167,7 +167,7 @@ def free_ports(count: int) -> int:
         first = luck.randrange(_FIRST_PORT, _LAST_PORT - count)
         if all(_is_free(port) for port in range(first, first + count)):
             return first
-    raise BenchmarkError(f"no {count} adjacent ports are free between {_FIRST_PORT} and {_LAST_PORT}; close something")
+    raise BenchmarkError(f"no {count} consecutive ports are free between {_FIRST_PORT} and {_LAST_PORT}; free some")
 
 
 def tail(log: Path) -> str:

@@ -68,4 +68,4 @@ def _wait_for_replicas(port: int) -> None:
             if asked.recv(65_536).count(b"state=online") == _SERVERS - 1:
                 return
         sleep(_POLL_SECONDS)
-    raise BenchmarkError(f"the Redis replicas do not follow their primary within {_READY_SECONDS:.0f} s")
+    raise BenchmarkError(f"the Redis replicas did not come online within {_READY_SECONDS:.0f} s")

@@ -44,7 +44,7 @@ def main() -> None:
     for seed in range(ROUNDS):
         speed, rate = virtual_seconds_a_second(seed)
         speeds.append(speed)
-        print(f"seed {seed}: {speed:5.1f} virtual seconds a second, {rate:.1f} operations a node and second")
+        print(f"seed {seed}: {speed:5.1f} virtual seconds per second, {rate:.1f} operations per node per second")
     print(f"median {median(speeds):.1f}, best {max(speeds):.1f}")
 
 

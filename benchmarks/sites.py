@@ -29,8 +29,8 @@ _AFTER_SECONDS = 70
 
 
 def main(
-    keys: Annotated[int, typer.Option(min=1, help="So many change while the data centre is lost.")] = 100_000,
-    away: Annotated[float, typer.Option(min=5, help="For so many seconds.")] = 600,
+    keys: Annotated[int, typer.Option(min=1, help="The number of keys that change during the outage.")] = 100_000,
+    away: Annotated[float, typer.Option(min=5, help="The duration of the outage in seconds.")] = 600,
 ) -> None:
     """Measure latency and WAN traffic while one of two data centres fails and recovers."""
     with TemporaryCluster(sites=Sites.of({"east": 3, "west": 3}), delay_ms=_DELAY_MS) as cluster:
@@ -58,12 +58,12 @@ def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
     with cluster.client("n1") as client:
         put = typical_ms(lambda number: client.put(key_of(number), value_of(number, 0)))
         get = typical_ms(lambda number: client.get(key_of(number)))
-    print(f"{mode}, one after the other: puts p50 {put:.1f} ms, gets p50 {get:.1f} ms", flush=True)
+    print(f"{mode}, one in flight: puts p50 {put:.1f} ms, gets p50 {get:.1f} ms", flush=True)
 
 
 def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
     measure = partial(under_load, [cluster.nodes[name].client for name in _EAST], keys)
-    print("both there:", measure(partial(sleep, 20)), flush=True)
+    print("both up:   ", measure(partial(sleep, 20)), flush=True)
     before = _crossed(cluster)
     with cluster.client("n1", deadline_ms=60_000) as client:
         write_all(client, keys, 1)
@@ -72,7 +72,7 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
         cluster.nodes[name].kill()
     with cluster.client("n1", deadline_ms=60_000) as client:
         write_all(client, keys, 2)
-    print("west lost: ", measure(partial(sleep, away), 2), flush=True)
+    print("west down: ", measure(partial(sleep, away), 2), flush=True)
 
     def come_back() -> None:
         begun = monotonic()
@@ -82,15 +82,16 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
             with cluster.client(name, deadline_ms=60_000) as client:
                 client.ping()
         cluster.separate(*_WEST)
-        wait_for("equal copies", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
-        print(f"no old value in a sample of the west's copies after {monotonic() - begun:.0f} s", flush=True)
-        wait_for("equal copies", lambda: not _stale(cluster, range(keys)))
-        print(f"none in all of them after {monotonic() - begun:.0f} s", flush=True)
+        wait_for("the replicas to converge", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
+        print(f"a sample of the western replicas is up to date after {monotonic() - begun:.0f} s", flush=True)
+        wait_for("the replicas to converge", lambda: not _stale(cluster, range(keys)))
+        print(f"all western replicas are up to date after {monotonic() - begun:.0f} s", flush=True)
         sleep(max(0.0, begun + _AFTER_SECONDS - monotonic()))
 
     print("west back: ", measure(come_back, 2), flush=True)
     print(
-        f"the link has carried {_crossed(cluster) / 1e6:.1f} MB; one copy of as many writes is {one_copy / 1e6:.1f} MB"
+        f"WAN traffic: {_crossed(cluster) / 1e6:.1f} MB, compared with {one_copy / 1e6:.1f} MB for replicating "
+        "the same number of writes normally"
     )
     print("afterwards:", measure(partial(sleep, 20), 2), flush=True)
 

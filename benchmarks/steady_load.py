@@ -48,7 +48,7 @@ def wait_for(what: str, is_so: Callable[[], bool]) -> float:
     begun = monotonic()
     while not is_so():
         if monotonic() > begun + _LONGEST_SECONDS:
-            raise BenchmarkError(f"waited in vain for {what}")
+            raise BenchmarkError(f"timed out waiting for {what}")
         sleep(1)
     return monotonic() - begun
 

@@ -8,6 +8,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.measurement import display_name
 from benchmarks.report import BarRow, ScenarioRow, Verdict
 
 _STYLES: dict[Verdict, str] = {
@@ -21,9 +22,11 @@ _STYLES: dict[Verdict, str] = {
 
 def print_scenarios(console: Console, rows: Sequence[ScenarioRow]) -> None:
     """Print the medians of all scenarios."""
-    table = Table(title="Closed loops (medians over the rounds)", box=box.SIMPLE, title_justify="left")
-    table.add_column("what")
-    for name in ("open", "ops/s", "min–max", "p50 ms", "p99 ms", "errors"):
+    table = Table(
+        title="Closed-loop throughput and latency (medians of all rounds)", box=box.SIMPLE, title_justify="left"
+    )
+    table.add_column("scenario")
+    for name in ("in flight", "ops/s", "min–max", "p50 ms", "p99 ms", "errors"):
         table.add_column(name, justify="right")
     for row in rows:
         scenario, speed = row.scenario, row.ops_per_second
@@ -40,7 +43,7 @@ def print_scenarios(console: Console, rows: Sequence[ScenarioRow]) -> None:
     for row in rows:
         if row.errors:
             console.print(
-                f"{row.scenario.label}, {row.scenario.outstanding} open: the last error was: {row.last_error}",
+                f"{row.scenario.label}, {row.scenario.outstanding} in flight: the last error was: {row.last_error}",
                 style="red",
                 markup=False,
             )
@@ -56,7 +59,7 @@ def print_bars(console: Console, rows: Sequence[BarRow], *, title: str) -> None:
     for row in rows:
         ratio = row.ratio
         table.add_row(
-            row.bar.name,
+            display_name(row.bar.name),
             "–" if ratio is None else f"{ratio.median:.2f}",
             "–" if ratio is None else f"{ratio.least:.2f}–{ratio.greatest:.2f}",
             f"{row.bar.floor:g}",

@@ -31,18 +31,18 @@ def overview() -> Dashboard:
     return board(
         "overview",
         "Overview",
-        "Is the cluster whole, and how are its clients served?",
-        number("Nodes", "Nodes that answer Prometheus.", "count(kvbus_build_info)"),
+        "Cluster health, throughput, errors and latency.",
+        number("Nodes", "Nodes that respond to Prometheus scrapes.", "count(kvbus_build_info)"),
         number(
             "Members down",
-            "Members that most nodes find down.",
+            "Members that most nodes consider down.",
             f"count({_DOWN}) or vector(0)",
             alarm=1,
         ),
-        number("Operations", "Operations that clients had answered, well or not.", _ALL, unit="ops"),
+        number("Operations", "Completed client operations per second, including failed ones.", _ALL, unit="ops"),
         number(
             "Failed",
-            "Share of operations that ended with an error.",
+            "Share of operations that failed with an error.",
             f"{_NOT_OK} / ({_ALL} > 0) or vector(0)",
             unit="percentunit",
             warn=0.001,
@@ -50,26 +50,26 @@ def overview() -> Dashboard:
         ),
         number(
             "Degraded",
-            "Share of operations answered by fewer copies than the keyspace's r or w.",
+            "Share of operations answered by fewer replicas than the keyspace's r or w.",
             f"sum(rate(kvbus_degraded_total[rate])) / ({_ALL} > 0) or vector(0)",
             unit="percentunit",
             warn=0.001,
         ),
         number(
             "Latency p99",
-            "99 of 100 operations took no longer.",
+            "The 99th percentile of the latency of all operations.",
             f"{quantile(0.99, 'kvbus_request_seconds')} > 0 or vector(0)",
             unit="s",
         ),
         graph(
             "Operations",
-            "Operations by kind; each key of a batch counts.",
+            "Operations per second by type. Each key in a batch counts as one operation.",
             {"{{op}}": "sum by (op) (rate(kvbus_request_seconds_count[rate]))"},
             unit="ops",
         ),
         graph(
-            "Errors and degraded answers",
-            "Operations by error code, and those that fewer copies answered than r or w.",
+            "Errors and degraded replies",
+            "Failed operations by error code, and operations answered by fewer replicas than r or w.",
             {
                 "{{outcome}}": 'sum by (outcome) (rate(kvbus_request_seconds_count{outcome!="ok"}[rate]))',
                 "degraded": "sum(rate(kvbus_degraded_total[rate]))",
@@ -78,13 +78,13 @@ def overview() -> Dashboard:
         ),
         graph(
             "Latency",
-            "From a request's arrival at a node to its reply, all kinds together.",
+            "Time from a request's arrival at a node to its reply, for all operation types.",
             quantiles("kvbus_request_seconds"),
             unit="s",
         ),
         states(
             "Members",
-            "What most nodes say of each member.",
+            "The status of each member according to most nodes.",
             {"{{member}}": f"ceil(quantile by (member) (0.5, {_SAID}))"},
             up="green",
             suspect="yellow",
@@ -92,7 +92,7 @@ def overview() -> Dashboard:
         ),
         graph(
             "Load",
-            "How busy the event loops are: at 100% a node can do no more. The target is that of kvbus autoscale.",
+            "Event loop utilization. A node is saturated at 100%. The target line comes from kvbus autoscale.",
             {
                 "{{instance}}": "sum by (instance) (rate(kvbus_loop_busy_seconds_total[rate]))",
                 "target": "max(kvbus_autoscale_target) or vector(1)",
@@ -100,12 +100,12 @@ def overview() -> Dashboard:
             unit="percentunit",
         ),
         graph(
-            "Nodes and steps",
-            "Members, and where kvbus autoscale added one or had one leave.",
+            "Nodes and scaling steps",
+            "The number of members, and the nodes that kvbus autoscale added or decommissioned.",
             {
                 "nodes": "max(kvbus_autoscale_nodes) or count(kvbus_build_info)",
                 "added": _STEPS.format("out"),
-                "left": _STEPS.format("in"),
+                "decommissioned": _STEPS.format("in"),
             },
         ),
     )
@@ -116,31 +116,33 @@ def quorum_latency() -> Dashboard:
     return board(
         "quorum-latency",
         "Quorum latency",
-        "How long do reads and writes take, and what do they wait for?",
+        "Read and write latency, and the time spent waiting for quorums and disks.",
         graph("Write latency", "Puts and deletes, from arrival to reply.", quantiles(_WRITES), unit="s"),
         graph("Read latency", "Gets, from arrival to reply.", quantiles(_READS), unit="s"),
         graph(
             "Time to quorum p99",
-            "Until enough copies had answered, by kind. The rest of the latency is time in queues.",
+            "Time until enough replicas have responded, by operation type. The rest of the latency is queueing time.",
             {"{{op}}": quantile(0.99, "kvbus_quorum_seconds", "op")},
             unit="s",
         ),
         graph(
             "Latency p99 by node",
-            "Of the operations that a node coordinated.",
+            "Latency of the operations that each node coordinated.",
             {"{{instance}}": quantile(0.99, "kvbus_request_seconds", "instance")},
             unit="s",
         ),
         graph(
             "Quorum failures",
-            "Operations that missed the quorum that they demanded, by reason.",
+            "Operations that did not reach their strict quorum, by reason.",
             {
-                "refused (no_quorum)": _FAILURES.format("no_quorum"),
+                "rejected (no_quorum)": _FAILURES.format("no_quorum"),
                 "unknown outcome (timeout)": _FAILURES.format("timeout"),
             },
             unit="ops",
         ),
-        graph("Disk sync duration p99", "A write waits for the sync of each copy's commit log.", _SYNCS, unit="s"),
+        graph(
+            "Fsync latency p99", "A replica acknowledges a write after the fsync of its commit log.", _SYNCS, unit="s"
+        ),
     )
 
 
@@ -148,16 +150,16 @@ def repairs() -> Dashboard:
     """Build the dashboard for hinted handoff, repair and rebalancing."""
     return board(
         "repairs",
-        "Repairs and hand-off",
-        "What do copies lack, and do they get it?",
+        "Repairs and hinted handoff",
+        "Hinted handoff, read repair, anti-entropy and rebalancing.",
         graph(
             "Hints pending",
-            "Keys written without one of their owners, by the node that will send them when it is back.",
+            "Keys whose writes an owner has missed, by the node that will send them when the owner returns.",
             {"{{instance}}": "sum by (instance) (kvbus_hints_pending)"},
         ),
         graph(
-            "Partitions held for others",
-            "Partitions of which a node holds copies until their owners have them.",
+            "Fallback partitions",
+            "Partitions whose data a fallback node holds until it has been handed off to the owners.",
             {"{{instance}}": "sum by (instance) (kvbus_fallback_partitions)"},
         ),
         graph(
@@ -168,42 +170,42 @@ def repairs() -> Dashboard:
         ),
         graph(
             "Read repairs",
-            "Replicas that answered a read with something older and were sent the newer record.",
+            "Replicas that returned stale data to a read and were sent the newer record.",
             {"{{instance}}": "sum by (instance) (rate(kvbus_read_repairs_total[rate]))"},
             unit="cps",
         ),
         graph(
             "Repaired records",
-            "Records sent to nodes whose copies lacked them: hints, and what comparisons of hash trees found.",
+            "Records sent to replicas that lacked them, by hinted handoff or anti-entropy.",
             {"{{instance}}": "sum by (instance) (rate(kvbus_merkle_keys_repaired_total[rate]))"},
             unit="cps",
         ),
         graph(
-            "Anti-entropy: comparisons",
-            "Finished comparisons with another node. None for minutes: nodes do not compare their copies.",
-            {"comparisons": "sum(rate(kvbus_merkle_exchanges_total[rate]))"},
+            "Anti-entropy exchanges",
+            "Completed Merkle tree exchanges. If there are none for minutes, anti-entropy is not running.",
+            {"exchanges": "sum(rate(kvbus_merkle_exchanges_total[rate]))"},
             unit="cps",
         ),
         *_moves(),
         states(
-            "Filling",
-            "Nodes whose data directory lacks what the one before it had; others answer reads in their place.",
+            "Rebuilding",
+            "Nodes that are rebuilding an emptied or restored data directory. Other replicas serve their reads.",
             {"{{instance}}": "max by (instance) (kvbus_filling)"},
-            whole="green",
-            filling="yellow",
+            complete="green",
+            rebuilding="yellow",
         ),
         graph(
-            "Damaged copies",
-            "Reads that met damage, and records that were read from other replicas and stored again.",
+            "Corrupt records",
+            "Reads that found corrupt data, and records that were restored from other replicas.",
             {
-                "damaged reads": "sum(rate(kvbus_damaged_reads_total[rate]))",
+                "corrupt reads": "sum(rate(kvbus_damaged_reads_total[rate]))",
                 "repaired records": "sum(rate(kvbus_repaired_records_total[rate]))",
             },
             unit="cps",
         ),
         graph(
             "Tombstones collected",
-            "Deleted and expired keys that all nodes have forgotten. None while a member is down.",
+            "Deleted and expired keys removed by tombstone garbage collection, which pauses while a member is down.",
             {"collected": "sum(rate(kvbus_collected_keys_total[rate]))"},
             unit="cps",
         ),
@@ -215,12 +217,12 @@ def _moves() -> list[timeseries.Panel]:
     return [
         graph(
             "Replicas to move",
-            "Replicas of partitions that are still on their way to another node, after members came or left.",
+            "Partition replicas that rebalancing has yet to move after a membership change.",
             {"replicas": "min(kvbus_moving_replicas)"},
         ),
         graph(
             "Topology epoch",
-            "Grows with each step of a change of the members. Nodes that differ for long are cut off.",
+            "Increases with each step of a membership change. A node that lags for long is isolated from the others.",
             {"{{instance}}": "max by (instance) (kvbus_topology_epoch)"},
         ),
     ]
@@ -231,22 +233,22 @@ def storage() -> Dashboard:
     return board(
         "storage",
         "Storage",
-        "Do the disks and the storage engine keep up?",
+        "Disk latency, flushes, compactions, and disk and memory usage.",
         number(
             "Read-only nodes",
-            "Nodes that refuse writes: a full disk, too many files, or too much to flush.",
+            "Nodes that reject writes because of a full disk, too many open files or a flush backlog.",
             "sum(kvbus_read_only)",
             width=6,
             alarm=1,
         ),
         number(
-            "Damaged tables",
-            "Tables that cannot be read; other replicas answer in their place.",
+            "Corrupt tables",
+            "Tables that cannot be read. Other replicas serve the affected requests.",
             "sum(kvbus_damaged_tables)",
             width=6,
             alarm=1,
         ),
-        number("Tables", "Bytes of all tables of all nodes.", "sum(kvbus_sstable_bytes)", unit="bytes", width=6),
+        number("Tables", "Total size of the tables on all nodes.", "sum(kvbus_sstable_bytes)", unit="bytes", width=6),
         number(
             "Block cache hits",
             "Share of blocks that were found in memory.",
@@ -254,10 +256,10 @@ def storage() -> Dashboard:
             unit="percentunit",
             width=6,
         ),
-        graph("Disk sync duration p99", "Syncs of the commit log; writes wait for them.", _SYNCS, unit="s"),
+        graph("Fsync latency p99", "Fsync latency of the commit log. Writes wait for the fsync.", _SYNCS, unit="s"),
         graph(
             "Bytes written",
-            "By flushes and compactions. Their ratio is what the data cost beyond the log.",
+            "Bytes written by flushes and compactions. Their ratio indicates the write amplification beyond the log.",
             {
                 "flushes": "sum(rate(kvbus_flushed_bytes_total[rate]))",
                 "compactions": "sum(rate(kvbus_compacted_bytes_total[rate]))",
@@ -266,17 +268,17 @@ def storage() -> Dashboard:
         ),
         graph(
             "Level 0 depth",
-            "Runs over each other in level 0; above 16 writers are slowed down.",
+            "Overlapping sorted runs in level 0. Writes are throttled when there are more than 16.",
             {"{{instance}}": "max by (instance) (kvbus_level0_depth)"},
         ),
         graph(
-            "Memtables that wait for their flush",
-            "Above 3 writers are slowed down.",
+            "Memtables waiting to be flushed",
+            "Writes are throttled when there are more than 3.",
             {"{{instance}}": "max by (instance) (kvbus_frozen_memtables)"},
         ),
         graph(
             "Disk usage",
-            "Tables by level, and commit logs, of all nodes.",
+            "Size of the tables by level and of the commit logs, summed over all nodes.",
             {"level {{level}}": "sum by (level) (kvbus_sstable_bytes) > 0", "log": "sum(kvbus_log_bytes)"},
             unit="bytes",
             stacked=True,
@@ -296,31 +298,33 @@ def raft() -> Dashboard:
     return board(
         "raft",
         "Raft",
-        "Do the Raft groups of CP keyspaces have leaders, and do they agree in time?",
+        "Leadership and write latency of the Raft groups of CP keyspaces.",
         number(
             "Without a leader",
-            "Raft groups of which no member knows a leader: their keys are refused.",
+            "Raft groups in which no member knows a leader. Operations on their keys are rejected.",
             "count(max by (group) (kvbus_raft_group_has_leader) == 0) or vector(0)",
             width=8,
             alarm=1,
         ),
-        number("Proposals pending", "Writes that wait for a majority.", "sum(kvbus_raft_proposals_pending)", width=8),
+        number(
+            "Proposals pending", "Writes that are waiting for a majority.", "sum(kvbus_raft_proposals_pending)", width=8
+        ),
         number(
             "Latency p99",
-            "Of writes to CP keyspaces.",
+            "The 99th percentile of the write latency of CP keyspaces.",
             f"{quantile(0.99, _CP_WRITES)} > 0 or vector(0)",
             unit="s",
             width=8,
         ),
         graph(
             "Leaders",
-            "Partitions that each node leads; with all nodes up about as many each.",
+            "Raft groups that each node leads. The counts should be about equal when all nodes are up.",
             {"{{instance}}": "max by (instance) (kvbus_raft_leaders)"},
             stacked=True,
         ),
         graph(
             "Leader changes",
-            "Each node's count of leaders that it began to follow. Many of them: nodes die, pause or lose their links.",
+            "Leader changes seen by each node. A high rate means that nodes crash, pause or lose their links.",
             {"{{instance}}": "max by (instance) (rate(kvbus_raft_leader_changes_total[rate]))"},
             unit="cps",
         ),

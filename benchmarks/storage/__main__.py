@@ -30,12 +30,14 @@ from benchmarks.tables import print_bars
 _FULL_ROUNDS, _QUICK_ROUNDS = 7, 1
 _TERMINAL_COLUMNS = 120
 _NOTES = (
-    "Keys of 22 bytes in random order, values that do not compress; each trial in a process and a folder of its own.",
-    "Written: bytes in calls that write, by the kernel's count, until the store had settled; in brackets its own "
-    "count: log, flushes, compactions, without the zeros that the log is filled with ahead of its tail. "
-    "Stored: disk space after a compaction of everything.",
-    f"Medians over the rounds; after the first {PEER_ROUNDS} only what the bars compare is measured. Reads come after "
-    "the synced puts have settled. Ratios are taken round by round. Other work on this machine shows as a wide spread.",
+    "Keys are 22 bytes long and in random order. Values are incompressible. Each trial has its own process and "
+    "directory.",
+    "Written: write amplification, from the kernel's count of bytes written until the store had settled. The figure "
+    "in brackets uses the store's own count of log, flush and compaction bytes, which excludes log preallocation.",
+    "Stored: space amplification after a full compaction.",
+    f"Figures are medians of all rounds. After the first {PEER_ROUNDS} rounds, only the trials that a target needs "
+    "are run. Reads are measured after the synced puts have settled. Each ratio is calculated per round. "
+    "A wide range suggests other load on this machine.",
 )
 
 
@@ -55,7 +57,7 @@ class Plan:
         """Select the stores in ``only`` that are installed. An empty ``only`` selects all installed stores."""
         unknown = [name for name in only if name not in SYSTEMS]
         if unknown:
-            raise typer.BadParameter(f"there is no store {', '.join(unknown)}; stores: {', '.join(SYSTEMS)}")
+            raise typer.BadParameter(f"unknown store {', '.join(unknown)}; the stores are: {', '.join(SYSTEMS)}")
         wanted = [system for system in SYSTEMS.values() if not only or system.name in only]
         skipped: dict[StoreName, str] = {
             system.name: reason for system in wanted if (reason := system.missing()) is not None
@@ -71,14 +73,14 @@ class Plan:
 
 
 def main(
-    quick: Annotated[bool, typer.Option("--quick", help="A smoke test: small numbers, one round.")] = False,
-    rounds: Annotated[int | None, typer.Option(min=1, help=f"Rounds.  [default: {_FULL_ROUNDS}]")] = None,
-    only: Annotated[list[str] | None, typer.Option(help="Only this store; may be given again.")] = None,
-    output: Annotated[Literal["table", "json"], typer.Option("--output", "-o", help="What to print.")] = "table",
+    quick: Annotated[bool, typer.Option("--quick", help="Run a smoke test: one round with little data.")] = False,
+    rounds: Annotated[int | None, typer.Option(min=1, help=f"The number of rounds.  [default: {_FULL_ROUNDS}]")] = None,
+    only: Annotated[list[str] | None, typer.Option(help="Measure only this store. May be repeated.")] = None,
+    output: Annotated[Literal["table", "json"], typer.Option("--output", "-o", help="The output format.")] = "table",
     folder: Annotated[
-        Path, typer.Option("--dir", help="Where data lie while it runs; a real disk, or syncs cost nothing.")
+        Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
     ] = CHECKOUT / ".bench",
-    check: Annotated[bool, typer.Option("--check", help="Exit with 1 unless every floor is met.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Exit with status 1 unless every floor is met.")] = False,
 ) -> None:
     """Compare the kvbus engine with other embedded stores. Stores that are not installed are listed and skipped."""
     plan = Plan.choose(only or [], quick=quick, rounds=rounds)
@@ -106,7 +108,7 @@ def main(
         progress.print(str(error), style="red", markup=False)
         sys.exit(2)
     except KeyboardInterrupt:
-        progress.print("interrupted; everything is stopped, and what there is follows", style="red")
+        progress.print("interrupted; all processes have been stopped, and partial results follow", style="red")
         interrupted = True
     rows = [bar_row(bar, run.figures) for bar in BARS]
     if output == "json":
@@ -125,8 +127,8 @@ def _report(console: Console, plan: Plan, run: Run, rows: Sequence[BarRow], mach
     for value_bytes in dict.fromkeys(workload.value_bytes for workload in plan.workloads):
         print_reads(console, run, value_bytes)
     print_stalls(console, run)
-    meaning = "a smoke test, too small to judge by" if plan.quick else f"median and range of {run.rounds} rounds"
-    print_bars(console, rows, title=f"Bars ({meaning})")
+    meaning = "smoke test, too small to be meaningful" if plan.quick else f"median and range of {run.rounds} rounds"
+    print_bars(console, rows, title=f"kvbus lsm compared with its baselines ({meaning})")
     for name, reason in plan.skipped.items():
         console.print(f"{SYSTEMS[name].label} was not measured: {reason}", markup=False)
     print_settings(console, plan.systems)
@@ -134,7 +136,7 @@ def _report(console: Console, plan: Plan, run: Run, rows: Sequence[BarRow], mach
         console.print(note, style="dim", highlight=False)
     if run.disturbed:
         console.print(
-            f"Made again, as the host took more than {STOLEN_PERCENT:g} % of the processors: {run.disturbed} trials.",
+            f"Trials repeated because CPU steal exceeded {STOLEN_PERCENT:g} %: {run.disturbed}.",
             style="dim",
         )
     if run.loads:

@@ -93,4 +93,4 @@ def wait_until_quiet(
         if is_busy():
             left = looks
             if monotonic() > give_up:
-                raise TimeoutError(f"background work did not end within {_SETTLE_SECONDS:.0f} s")
+                raise TimeoutError(f"background work did not finish within {_SETTLE_SECONDS:.0f} s")

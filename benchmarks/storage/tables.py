@@ -22,7 +22,7 @@ _PUTS = ("put", "put, worker idle", "put, worker busy")
 def print_puts(console: Console, run: Run, workloads: Sequence[Workload]) -> None:
     """Print each store's put throughput, latency and amplification for each workload."""
     for workload in workloads:
-        table = _table(f"Puts, {workload.label}, 64 a batch")
+        table = _table(f"Puts, {workload.label}, 64 per batch")
         for name in ("keys/s", "min–max", "p50 ms", "p99 ms", "worst ms", "settle s", "written", "stored"):
             table.add_column(name, justify="right", no_wrap=True)
         for system in SYSTEMS.values():
@@ -60,7 +60,7 @@ def print_stalls(console: Console, run: Run) -> None:
         table.add_row(cell.phase, *_latencies(run, cell))
     console.print(table)
     console.print(
-        "16 puts of 100 B arrive each millisecond; each turn writes what has arrived as one synced batch.",
+        "16 puts of 100 B arrive every millisecond. Each iteration writes all pending puts as one synced batch.",
         style="dim",
         highlight=False,
     )

@@ -35,7 +35,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}answers Prometheus."
+          summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}responds to Prometheus."
           runbook: docs/OPERATING.md#kvbusnonodeanswers
 
       - alert: KvbusMemberDown
@@ -43,7 +43,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.cluster }} is down or cut off."
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} is down or isolated by a network partition."
           runbook: docs/OPERATING.md#kvbusmemberdown
 
       - alert: KvbusLinkDown
@@ -53,7 +53,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has no link to {{ $labels.member }}, and both are up."
+          summary: "{{ $labels.instance }} has no link to {{ $labels.member }}, although both are up."
           runbook: docs/OPERATING.md#kvbuslinkdown
 
       - alert: KvbusQuorumFailures
@@ -64,7 +64,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all operations in {{ $labels.cluster }} miss the quorum that they demand."
+          summary: "{{ $value | humanizePercentage }} of all operations in {{ $labels.cluster }} fail to reach their required quorum."
           runbook: docs/OPERATING.md#kvbusquorumfailures
 
       # A group is available while any member knows its leader, because that member forwards the others' operations.
@@ -75,7 +75,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} Raft groups of {{ $labels.cluster }} have no leader, and their keys in CP keyspaces are refused."
+          summary: "{{ $value }} Raft groups of {{ $labels.cluster }} have no leader, so operations on their CP keys are rejected."
           runbook: docs/OPERATING.md#kvbusnoleader
 
       - alert: KvbusOverloaded
@@ -83,7 +83,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} operations a second as overloaded."
+          summary: "{{ $labels.instance }} is overloaded and rejects {{ $value | humanize }} operations per second."
           runbook: docs/OPERATING.md#kvbusoverloaded
 
       - alert: KvbusSlowDiskSyncs
@@ -91,7 +91,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "1 of 100 disk syncs of {{ $labels.instance }} takes over {{ $value | humanizeDuration }}."
+          summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           runbook: docs/OPERATING.md#kvbusslowdisksyncs
 
       - alert: KvbusReadOnly
@@ -99,7 +99,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} refuses writes."
+          summary: "{{ $labels.instance }} is read-only and rejects writes."
           runbook: docs/OPERATING.md#kvbusreadonly
 
       - alert: KvbusDamagedTables
@@ -107,7 +107,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot read {{ $value }} tables."
+          summary: "{{ $labels.instance }} has {{ $value }} corrupt tables that it cannot read."
           runbook: docs/OPERATING.md#kvbusdamagedtables
 
       - alert: KvbusMaintenanceFails
@@ -115,7 +115,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Flushes, compactions or other jobs of {{ $labels.instance }} fail again and again."
+          summary: "Flushes, compactions or other jobs of {{ $labels.instance }} are failing repeatedly."
           runbook: docs/OPERATING.md#kvbusmaintenancefails
 
       - alert: KvbusCompactionBehind
@@ -123,7 +123,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} slows writers down, because flushes or compactions do not keep up."
+          summary: "{{ $labels.instance }} is throttling writes because flushes or compactions are falling behind."
           runbook: docs/OPERATING.md#kvbuscompactionbehind
 
       - alert: KvbusJobsMissed
@@ -131,7 +131,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} stands still for seconds at a time."
+          summary: "The event loop of {{ $labels.instance }} stalls for seconds at a time."
           runbook: docs/OPERATING.md#kvbusjobsmissed
 
       # Pending hints are expected while a member is down, and another alert covers that case.
@@ -144,7 +144,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} holds copies for other nodes, all of which are up."
+          summary: "{{ $labels.instance }} has not handed off its data for other nodes, although all members are up."
           runbook: docs/OPERATING.md#kvbuscopiesnothandedover
 
       - alert: KvbusFillingForLong
@@ -152,7 +152,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has still not got back what its data directory lacks."
+          summary: "{{ $labels.instance }} has been rebuilding its data for more than an hour."
           runbook: docs/OPERATING.md#kvbusfillingforlong
 
       # Use the minimum, because a node behind a network partition keeps reporting its last known value.
@@ -163,12 +163,12 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "In {{ $labels.cluster }} {{ $value }} replicas are still on their way to other nodes."
+          summary: "Rebalancing in {{ $labels.cluster }} has run for more than an hour, and {{ $value }} replicas have yet to move."
           runbook: docs/OPERATING.md#kvbusmovingforlong
 
       - alert: KvbusStrangerAtPeerPort
         expr: sum by (job, instance) (increase(kvbus_refused_connections_total{port!="client"}[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Somebody without the cluster's key connects to the nodes' ports of {{ $labels.instance }}."
+          summary: "A process without the cluster's credentials is connecting to the peer or gossip port of {{ $labels.instance }}."
           runbook: docs/OPERATING.md#kvbusstrangeratpeerport

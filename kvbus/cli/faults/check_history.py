@@ -38,11 +38,15 @@ def check_history(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A recorded history, or - for standard input.")],
     model: Annotated[
         Model,
-        typer.Option("--model", help="register: put, get, delete, cas; set: add, remove, read.", show_default=False),
+        typer.Option(
+            "--model",
+            help="The data model: register (put, get, delete, cas) or set (add, remove, read).",
+            show_default=False,
+        ),
     ],
     budget: Annotated[
         int | None,
-        typer.Option("--budget", min=1, help="States a search may visit before it gives up; 500,000 if not given."),
+        typer.Option("--budget", min=1, help="The maximum number of states to search. The default is 500,000."),
     ] = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -69,7 +73,7 @@ def check_history(
     else:
         _print_table(history, model, rows, passes)
         if unjudged:
-            complain(f"{unjudged} operations are of the other model and were not judged; judge them with its --model")
+            complain(f"{unjudged} operations belong to the other model and were skipped; check them with its --model")
     if not passes:
         raise typer.Exit(EXIT_ERROR)
 
@@ -79,10 +83,10 @@ def _read(file: str, model: Model) -> History:
 
     history = parsed_history(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes())
     if not history.operations:
-        raise HistoryError("it has a header and no operation; record what clients ask and are told")
+        raise HistoryError("the history has a header but no operations; record the clients' requests and replies")
     if not any(each.op in _kinds(model) for each in history.operations):
         other = Model.SET if model is Model.REGISTER else Model.REGISTER
-        raise HistoryError(f"none of its operations is one of {', '.join(_kinds(model))}; try --model {other}")
+        raise HistoryError(f"the history has no operation of type {', '.join(_kinds(model))}; try --model {other}")
     return history
 
 
@@ -95,7 +99,7 @@ def _kinds(model: Model) -> Sequence[str]:
 def _refuse(file: str, error: HistoryError | OSError, output: Output) -> None:
     message = f"{'standard input' if file == '-' else file}: {error}"
     if isinstance(error, OSError):
-        message = f"{file} cannot be read: {error.strerror}; name a recorded history"
+        message = f"{file} cannot be read: {error.strerror}; pass the path of a recorded history"
     if output is Output.JSON:
         print_json({"error": {"code": "history", "message": message, "definite": True}})
     else:
@@ -144,7 +148,7 @@ def _print_table(history: History, model: Model, rows: Sequence[Row], passes: bo
 
     say(f"{counted(len(history.operations), 'operation')} on {counted(len(_keys(history)), 'key')}, model {model}\n")
     table(
-        ["checker", "verdict", "judged", "reason"],
+        ["checker", "verdict", "checked", "reason"],
         [[row.verdict.checker, _word(row), str(row.verdict.judged), row.verdict.reason] for row in rows],
         wrapped=["reason"],
     )

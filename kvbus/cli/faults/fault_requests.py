@@ -92,8 +92,8 @@ def _ask(operation: str, fields: Mapping[str, object], name: str, target: Target
             reply = client.admin(operation, fields)
     except ClientError as error:
         if error.code in _SILENT:
-            why = "is it paused, or has somebody else its address?"
-            message = f"{name} does not answer within {_DEADLINE_MS // 1000} s ({why})"
+            why = "it may be paused, or another process may be using its address"
+            message = f"{name} did not respond within {_DEADLINE_MS // 1000} s ({why})"
             error = type(error)(message, definite=error.definite)
         return Answer(name, error=error)
     return Answer(name, reply)

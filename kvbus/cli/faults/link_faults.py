@@ -17,7 +17,7 @@ from kvbus.core.faults.partition_spec import parted_ways
 from kvbus.errors import ConfigError
 
 app = typer.Typer(
-    help="Break what passes between running nodes: lose, delay, double or hold it, until kvbus heal.",
+    help="Drop, delay, duplicate or hold the frames between running nodes until kvbus heal.",
     no_args_is_help=True,
 )
 
@@ -25,12 +25,12 @@ WaysArgument = Annotated[
     str,
     typer.Argument(
         metavar="WAYS",
-        help='One way, as in "n1 -> n2,n3" (* means all nodes); both ways, as in "n1 | n2".',
+        help='The affected directions: "n1 -> n2,n3" is one-way (* means all nodes), and "n1 | n2" is two-way.',
         show_default=False,
     ),
 ]
 ChanceOption = Annotated[
-    float, typer.Option("--chance", metavar="P", help="Above 0, at most 1: the share of frames that it happens to.")
+    float, typer.Option("--chance", metavar="P", help="The fraction of frames affected: above 0 and at most 1.")
 ]
 
 
@@ -49,11 +49,9 @@ def drop(
 @app.command()
 def delay(
     ways: WaysArgument,
-    ms: Annotated[
-        int, typer.Option("--ms", min=0, max=MAX_MS, help="How much later frames arrive.", show_default=False)
-    ],
+    ms: Annotated[int, typer.Option("--ms", min=0, max=MAX_MS, help="The delay in milliseconds.", show_default=False)],
     jitter_ms: Annotated[
-        int, typer.Option("--jitter-ms", min=0, max=MAX_MS, help="At most so much more, by chance.")
+        int, typer.Option("--jitter-ms", min=0, max=MAX_MS, help="The maximum random extra delay in milliseconds.")
     ] = 0,
     folder: FolderOption = None,
     connect: ConnectOption = None,
@@ -101,26 +99,26 @@ def list_faults(
     else:
         _draw(rules)
         if failed:
-            complain(f"kvbus: the list is not complete: {'; '.join(each['message'] for each in failed)}")
+            complain(f"kvbus: the list is incomplete: {'; '.join(each['message'] for each in failed)}")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
 
 def _draw(rules: Sequence[Mapping[str, object]]) -> None:
     if not rules:
-        say("nothing is broken on purpose")
+        say("no faults are injected")
         return
     grouped: dict[tuple[str, str, str], list[Mapping[str, object]]] = {}
     for rule in rules:
         key = (f"{rule['from']} -> {rule['to']}", fault_text(rule), str(rule["sides"]))
         grouped.setdefault(key, []).append(rule)
     table(
-        ["way", "fault", "ordered as", "kept by", "frames lost", "held bytes"],
+        ["direction", "fault", "specified as", "applied by", "frames dropped", "bytes held"],
         [
             [*key, ", ".join(str(rule["node"]) for rule in kept), _sum(kept, "lost"), _sum(kept, "held_bytes")]
             for key, kept in sorted(grouped.items())
         ],
-        wrapped=["fault", "ordered as", "kept by"],
+        wrapped=["fault", "specified as", "applied by"],
     )
 
 
@@ -154,13 +152,13 @@ def _order(rule: Rule, folder: Path | None, connect: str | None, output: Output)
     if output is Output.JSON:
         print_json({**fields, "sides": rule.sides, "kept_by": kept_by, "bare": bare, "failed": failed})
     else:
-        say(f"{fault_text(fields)}: {rule.sides} (kept by {', '.join(kept_by)})")
+        say(f"{fault_text(fields)}: {rule.sides} (applied by {', '.join(kept_by)})")
         why = "; ".join(each["message"] for each in failed)
         if instead:
-            say(f"  {why}: {', '.join(instead)} applied it to what arrives from there")
+            say(f"  {why}; {', '.join(instead)} applied the fault to incoming frames instead")
         if bare:
             left = ", ".join(f"{sender} -> {receiver}" for sender, receiver in bare)
-            complain(f"kvbus: without the fault: {left}: {why}; repeat the command when they answer")
+            complain(f"kvbus: the fault was not applied to {left}: {why}; retry when these nodes respond")
     if bare:
         raise typer.Exit(EXIT_ERROR)
 

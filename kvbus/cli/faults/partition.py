@@ -15,7 +15,7 @@ SidesArgument = Annotated[
     str,
     typer.Argument(
         metavar="SIDES",
-        help='Sides, as in "n1 | n2,n3"; one way, as in "n1 -> n2"; or one node against all others.',
+        help='The sides ("n1 | n2,n3"), one direction ("n1 -> n2"), or a single node to isolate ("n1").',
         show_default=False,
     ),
 ]
@@ -40,11 +40,11 @@ def partition(
     if output is Output.JSON:
         print_json({"sides": sides, "ways": ways, "kept_by": took, "failed": failed})
     else:
-        say(f"partition: {sides} (kept by {', '.join(took)})")
-        say("  links go down within 2 s; kvbus heal ends it")
+        say(f"partition: {sides} (applied by {', '.join(took)})")
+        say("  links go down within 2 s; run kvbus heal to remove the network partition")
         if failed:
             why = "; ".join(each["message"] for each in failed)
-            complain(f"kvbus: not all nodes keep this cut: {why}; repeat the command when they answer")
+            complain(f"kvbus: some nodes did not apply the network partition: {why}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
@@ -63,6 +63,6 @@ def heal(folder: FolderOption = None, connect: ConnectOption = None, output: Out
         say(f"healed: {', '.join(healed)}" + (f"; not running: {', '.join(gone)}" if gone else ""))
         if failed:
             why = "; ".join(each["message"] for each in failed)
-            complain(f"kvbus: not all nodes are healed: {why}; repeat the command when they answer")
+            complain(f"kvbus: some nodes were not healed: {why}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)

@@ -16,7 +16,7 @@ def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
         place = ClusterFolder(folder)
         node = _running(place, name)
         resume = f"kvbus resume {name} --dir {shell_word(folder)}"
-        told = f"{name} is paused already" if node.is_paused() else f"paused {name}; this ends it: {resume}"
+        told = f"{name} is already paused" if node.is_paused() else f"paused {name}; resume it with: {resume}"
         node.pause()
         after(place, name, told, output)
 

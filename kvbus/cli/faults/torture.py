@@ -29,23 +29,30 @@ _MOST_SECONDS = 100_000.0
 def torture(
     mode: Annotated[str | None, typer.Option(help="The mode to test. The default is ap.", show_default=False)] = None,
     seeds: Annotated[
-        str | None, typer.Option(help="1-300, or 4,17,23; 1-20 if not given.", metavar="SEEDS", show_default=False)
+        str | None,
+        typer.Option(
+            help="The seeds to run, such as 1-300 or 4,17,23. The default is 1-20.", metavar="SEEDS", show_default=False
+        ),
     ] = None,
     nodes: Annotated[
         int | None, typer.Option(min=1, max=100, help="Nodes in each cluster. The default is 5.", show_default=False)
     ] = None,
-    seconds: Annotated[float, typer.Option(min=1.0, help="Virtual seconds of workload a seed.")] = 20.0,
+    seconds: Annotated[float, typer.Option(min=1.0, help="Virtual seconds of workload per seed.")] = 20.0,
     theme: Annotated[
         str | None, typer.Option(help="Use one theme of faults for all seeds. swarm mixes everything.")
     ] = None,
-    minutes: Annotated[float | None, typer.Option(min=0.0, help="Begin no new seed after this time.")] = None,
-    resume: Annotated[Path | None, typer.Option(help="Keep outcomes here; go on where it was stopped.")] = None,
-    jobs: Annotated[int | None, typer.Option(min=1, help="Processes; all cores if not given.")] = None,
+    minutes: Annotated[float | None, typer.Option(min=0.0, help="Start no new seeds after this many minutes.")] = None,
+    resume: Annotated[
+        Path | None, typer.Option(help="Record results in this file, and skip the seeds that it already contains.")
+    ] = None,
+    jobs: Annotated[
+        int | None, typer.Option(min=1, help="The number of worker processes. The default is one per CPU core.")
+    ] = None,
     plan: Annotated[Path | None, typer.Option(help="Run this plan (JSON) instead of seeds.")] = None,
     save: Annotated[
-        Path | None, typer.Option(help="With one seed or --plan: write plan, history and story here.")
+        Path | None, typer.Option(help="Write the plan, history and story to this directory. Needs one seed or --plan.")
     ] = None,
-    shrink: Annotated[bool, typer.Option("--shrink", help="Shorten the failing plan of one seed or --plan.")] = False,
+    shrink: Annotated[bool, typer.Option("--shrink", help="Shrink a failing plan. Needs one seed or --plan.")] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Simulate clusters under random faults and check the recorded histories.
@@ -60,23 +67,25 @@ def torture(
         from kvbus.torture.plan import SWARM
 
         if theme == SWARM and (mode is not None or nodes is not None):
-            raise ConfigError("each swarm seed draws its own modes and cluster size; leave out --mode and --nodes")
+            raise ConfigError("each swarm seed chooses its own modes and cluster size; omit --mode and --nodes")
         mode, nodes = "ap" if mode is None else mode, nodes or 5
         mode_plugin(mode)
         if theme not in (None, *THEMES, SWARM):
-            raise ConfigError(f"no theme {theme!r}; there are {', '.join([*THEMES, SWARM])}")
+            raise ConfigError(f"unknown theme {theme!r}; the themes are {', '.join([*THEMES, SWARM])}")
         if theme in ONLY_CP and mode != "cp":
             raise ConfigError(
-                f"theme {theme!r} is one for --mode cp: where one copy is enough, a lost disk loses writes"
+                f"theme {theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
             )
         if not seconds <= _MOST_SECONDS:
-            raise ConfigError(f"--seconds is at most {_MOST_SECONDS:.0f}; more seeds find more than longer ones")
+            raise ConfigError(
+                f"--seconds must be at most {_MOST_SECONDS:.0f}; more seeds find more bugs than longer runs"
+            )
         if plan is not None and seeds is not None:
-            raise ConfigError("--plan and --seeds are two ways to say what runs; give one of them")
+            raise ConfigError("--plan and --seeds are mutually exclusive; use only one of them")
         campaign = Campaign(mode=mode, seeds=parse_seeds(seeds or _SEEDS), nodes=nodes, seconds=seconds, theme=theme)
         if resume is not None and (plan is not None or save is not None or shrink):
             raise ConfigError(
-                "--resume keeps the outcomes of many seeds; leave it out with --plan, --save and --shrink"
+                "--resume is for campaigns of many seeds; omit it when you use --plan, --save or --shrink"
             )
         if plan is not None or save is not None or shrink:
             failed = _one_run(campaign, plan, save, shrink, output)
@@ -124,7 +133,7 @@ def _many_runs(
         complain(f"stopped after {len(rows)} of {len(campaign.seeds)} seeds")
         raise typer.Exit(_INTERRUPTED)
     if not rows:
-        complain("no seed was run; give it more --minutes")
+        complain("no seed was run; increase --minutes")
     return bool(_failing(rows)) or not rows
 
 
@@ -162,16 +171,16 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
         return
     _show_verdicts(rows, gaps)
     if len(rows) < len(campaign.seeds):
-        say(f"\n{len(rows)} of {len(campaign.seeds)} seeds; --resume FILE goes on next time")
+        say(f"\n{len(rows)} of {len(campaign.seeds)} seeds; use --resume FILE to make a campaign resumable")
     say(f"\n{virtual:,.0f} virtual seconds in {seconds:,.1f} s on {processes} process{'' if processes == 1 else 'es'}")
     failing = [row for row in rows if row["failed"]]
     for row in failing[:_SHOWN_SEEDS]:
         broke = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
         again = f"kvbus torture{mode} --seeds {row['seed']}{_as_asked(campaign)} --shrink --save DIR"
-        say(f"seed {row['seed']} ({row['theme']}) broke {broke}; shorten it: {again}")
+        say(f"seed {row['seed']} ({row['theme']}) failed {broke}; shrink it with: {again}")
     if len(failing) > _SHOWN_SEEDS:
-        say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json has all")
+        say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 
 
 def _as_asked(campaign: Campaign) -> str:
@@ -193,12 +202,12 @@ def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
     for checker, verdicts in found.items():
         broken = [(row, verdict) for row, verdict in verdicts if verdict["ok"] is not True]
         judged = sum(cast("int", verdict["judged"]) for _, verdict in verdicts)
-        word = "held" if not broken else "known gap" if checker in gaps else "BROKEN"
+        word = "passed" if not broken else "known gap" if checker in gaps else "FAILED"
         said = gaps.get(checker, "") if broken else ""
         if broken and checker not in gaps:
             said = f"seed {broken[0][0]['seed']}: {broken[0][1]['reason']}"
         lines.append([checker, word, str(len(verdicts) - len(broken)), str(len(broken)), str(judged), said])
-    table(["checker", "verdict", "held in", "broke in", "judged", "why"], lines, wrapped=["why"])
+    table(["checker", "verdict", "passed", "failed", "checked", "reason"], lines, wrapped=["reason"])
 
 
 def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shortens: bool, output: Output) -> bool:
@@ -207,7 +216,7 @@ def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shortens:
     from kvbus.torture.campaign import prepare
 
     if plan is None and len(campaign.seeds) != 1:
-        raise ConfigError("--save and --shrink take one seed: --seeds 17, or --plan FILE")
+        raise ConfigError("--save and --shrink need a single run; use one seed (--seeds 17) or --plan FILE")
     prepare()
     chosen = campaign.plan(campaign.seeds[0]) if plan is None else _read_plan(plan)
     if shortens:
@@ -226,7 +235,7 @@ def _read_plan(path: Path) -> Plan:
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read ({error.strerror}); name a plan that --save wrote") from error
+        raise ConfigError(f"{path} cannot be read ({error.strerror}); pass a plan written by --save") from error
 
 
 def _shortened(plan: Plan) -> Plan:
@@ -237,7 +246,7 @@ def _shortened(plan: Plan) -> Plan:
     result = run_plan(plan)
     broken = result.failed() or [verdict for verdict in result.verdicts if not verdict.passed]
     if not broken:
-        complain("nothing failed, so there is nothing to shorten")
+        complain("nothing failed, so there is nothing to shrink")
         return plan
     checker = broken[0].checker
     shorter, tries = shrink(plan, fails_alike(checker))

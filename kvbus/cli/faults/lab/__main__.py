@@ -36,7 +36,7 @@ def _prove(stage: Stage, output: Output) -> None:
 
     names = stage.network.names
     tell = say if output is Output.TABLE else _keep_quiet
-    tell(f"{len(names)} nodes, each in a network namespace of its own; N=3 R=2 W=2\n")
+    tell(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
         prove(stage, report, tell)

@@ -39,7 +39,7 @@ class Stage:
             StartError: A node exited.
         """
         if os.environ.get("KVBUS_SECURITY__KEYS"):
-            raise ConfigError("the lab's nodes speak plain text; begin without KVBUS_SECURITY__KEYS in the environment")
+            raise ConfigError("the lab does not support secured clusters; unset KVBUS_SECURITY__KEYS")
         self.network.build()
         write_configs(self.nodes, mode=None, extra=None, environ=os.environ, insecure=True)
         started = [start(node, within=self.network.inside(node.name)) for node in self.nodes]

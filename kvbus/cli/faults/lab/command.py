@@ -30,7 +30,7 @@ class _Wanted(NamedTuple):
 @app.callback()
 def lab(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option(min=LEAST_NODES, max=MOST_NODES, help="How many nodes.")] = LEAST_NODES,
+    nodes: Annotated[int, typer.Option(min=LEAST_NODES, max=MOST_NODES, help="The number of nodes.")] = LEAST_NODES,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Test real network partitions, with each node in its own network namespace. Needs Linux and root.
@@ -58,7 +58,9 @@ def run(
 
 @app.command()
 def cut(
-    sides: Annotated[str, typer.Argument(metavar="SIDES", help='Such as "n1 | n2,n3", or one way: "n1 -> n2".')],
+    sides: Annotated[
+        str, typer.Argument(metavar="SIDES", help='The sides ("n1 | n2,n3") or one direction ("n1 -> n2").')
+    ],
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Create a network partition from inside a lab. Network partitions are cumulative until kvbus lab heal."""

@@ -58,24 +58,24 @@ class _Trial(NamedTuple):
 _TRIALS = (
     _Trial(
         ("true",),
-        "namespaces of its own",
-        "in a container, start that one with --privileged, else use a newer util-linux",
+        "its own namespaces",
+        "if this is a container, start it with --privileged; otherwise upgrade util-linux",
     ),
-    _Trial(("mount", "--types", "tmpfs", "kvbus-lab", DATA_MOUNT), f"a tmpfs at {DATA_MOUNT}", "create that folder"),
+    _Trial(("mount", "--types", "tmpfs", "kvbus-lab", DATA_MOUNT), f"a tmpfs at {DATA_MOUNT}", "create that directory"),
     _Trial(
         ("ip", "link", "add", "kvbus-lab", "type", "bridge"),
         "a network bridge",
-        "modprobe bridge, or a kernel with CONFIG_BRIDGE",
+        "run modprobe bridge, or use a kernel with CONFIG_BRIDGE",
     ),
     _Trial(
         ("ip", "link", "add", "kvbus-lab", "type", "veth"),
         "pairs of virtual network devices",
-        "modprobe veth, or a kernel with CONFIG_VETH",
+        "run modprobe veth, or use a kernel with CONFIG_VETH",
     ),
     _Trial(
         ("nft", BRIDGE_RULES),
         "nftables rules on a bridge",
-        "modprobe nf_tables, or a kernel with CONFIG_NF_TABLES_BRIDGE",
+        "run modprobe nf_tables, or use a kernel with CONFIG_NF_TABLES_BRIDGE",
     ),
 )
 
@@ -97,7 +97,7 @@ def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
     # Append the scripts directory, so that the user's command finds kvbus even if sudo has reset PATH.
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), sysconfig.get_path("scripts")))
     if command and shutil.which(command[0], path=path) is None:
-        raise ConfigError(f"there is no command {command[0]!r}; write kvbus lab --run -- PROGRAM ARGUMENTS…")
+        raise ConfigError(f"command {command[0]!r} not found; the usage is: kvbus lab --run -- PROGRAM ARGUMENTS…")
     if command:
         leave_interrupts()
     lifeline, held = os.pipe()
@@ -108,7 +108,7 @@ def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
         code = process.wait()
     os.close(held)
     if code < 0:
-        raise LabEnded(f"the lab was ended by {signal.Signals(-code).name}; nothing of it is left")
+        raise LabEnded(f"the lab was killed by {signal.Signals(-code).name}; it left nothing behind")
     return code
 
 
@@ -118,7 +118,7 @@ def check_enclosed(lifeline: int) -> None:
     The outer process may have died before the parent-death signal was set up.
     """
     if os.getpid() != 1:
-        sys.exit("this is a part of kvbus lab; start that one")
+        sys.exit("this module is internal; run kvbus lab instead")
     if select([lifeline], [], [], 0)[0]:
         sys.exit(1)
     os.close(lifeline)
@@ -150,9 +150,7 @@ def check_user(platform: str, user: int) -> None:
         ConfigError: The platform is not Linux, or the user is not root.
     """
     if platform != "linux":
-        raise ConfigError(
-            "kvbus lab needs the network namespaces of Linux; run it there, in a virtual machine for example"
-        )
+        raise ConfigError("kvbus lab needs Linux network namespaces; run it on Linux, for example in a virtual machine")
     if user != _ROOT:
         again = f"sudo {shell_word(sys.executable)} -m kvbus lab"
         raise ConfigError(f"kvbus lab needs root for its network namespaces; run: {again}")
@@ -168,7 +166,7 @@ def check_tools(path: str) -> None:
     if missing:
         packages = " ".join(dict.fromkeys(_PACKAGES[tool] for tool in missing))
         raise ConfigError(
-            f"kvbus lab finds no {', '.join(missing)} on the PATH (is /usr/sbin on it?); "
+            f"kvbus lab cannot find {', '.join(missing)} on the PATH (is /usr/sbin on it?); "
             f"install it, on Debian or Ubuntu with: apt-get install {packages}"
         )
 
@@ -179,7 +177,7 @@ def _check_kernel() -> None:
         done = subprocess.run((*_ENTER, *trial.command), capture_output=True, text=True, check=False)
         if done.returncode:
             said = " ".join(done.stderr.split())
-            raise ConfigError(f"kvbus lab needs {trial.needs}: {trial.fix} (`{trial.command[0]}` says: {said})")
+            raise ConfigError(f"kvbus lab needs {trial.needs}: {trial.fix} (`{trial.command[0]}` reported: {said})")
 
 
 def _leave_it(number: int, frame: FrameType | None) -> None:

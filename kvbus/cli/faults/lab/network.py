@@ -123,12 +123,12 @@ def surrounding_network() -> Network:
     named = os.environ.get(LAB_VARIABLE)
     if not named:
         raise ConfigError(
-            f"this is no lab ({LAB_VARIABLE} is not set); cut and heal work in a command that a lab runs: "
+            f"not inside a lab ({LAB_VARIABLE} is not set); cut and heal work only in a command started with: "
             "kvbus lab --run -- COMMAND"
         )
     folder = Path(named)
     if not (folder / "net" / _OUTER).exists():
-        raise ConfigError(f"{LAB_VARIABLE} names {folder}, where no lab is; start one: kvbus lab --run -- COMMAND")
+        raise ConfigError(f"{LAB_VARIABLE} is {folder}, which is not a lab; start one with: kvbus lab --run -- COMMAND")
     return Network(folder, [node.name for node in ClusterFolder(folder).nodes()])
 
 
@@ -141,4 +141,4 @@ def _run(command: Sequence[str], *lines: str) -> None:
     done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
     if done.returncode:
         said = " ".join(done.stderr.split())
-        raise ConfigError(f"the lab's network refuses a step; `{' '.join(command)}` says: {said}")
+        raise ConfigError(f"cannot configure the lab's network; `{' '.join(command)}` reported: {said}")

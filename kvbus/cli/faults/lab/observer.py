@@ -68,7 +68,10 @@ class Witness:
         act = partial(self._clients[through].get, self.key, r=r)
         found = cast("GetReply", self._asked(f"get{demand}", through, act, expected))
         wanted = b", ".join(values).decode()
-        check(sorted(found.values) == list(values), f"a get through {through} finds {wanted}; found {found.values}")
+        check(
+            sorted(found.values) == list(values),
+            f"a get through {through} should return {wanted}, but returned {found.values}",
+        )
         return found
 
     def refused(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
@@ -108,7 +111,7 @@ class Witness:
             LabFailed: A link did not reach the state within ``limit_seconds``.
         """
         seen = self._stage.wait_for(state, ways, limit_seconds)
-        late = [f"{name} sees {other} {state}" for name, other in ways if (name, other) not in seen]
+        late = [f"{name} should see {other} {state}" for name, other in ways if (name, other) not in seen]
         check(not late, f"{', '.join(late)} within {limit_seconds:.0f} s")
         return seen
 
@@ -118,7 +121,7 @@ class Witness:
         Raises:
             LabFailed: The link is down.
         """
-        check(self._stage.state((name, other)) != "down", f"{name} hears {other}")
+        check(self._stage.state((name, other)) != "down", f"the link from {name} to {other} should not be down")
 
     def _asked(self, tried: str, through: str, act: Callable[[], Outcome], *expected: str) -> Outcome:
         begun = perf_counter()
@@ -128,14 +131,14 @@ class Witness:
             outcome = error
         answer, ms = answer_text(outcome), (perf_counter() - begun) * 1000
         self._note(tried, through, answer, round(ms, 1))
-        claim = f"{tried} through {through} ends {' or '.join(expected)}; it ended {answer}"
+        claim = f"{tried} through {through} should return {' or '.join(expected)}, but returned {answer}"
         check(verdict(outcome) in expected, claim)
         return outcome
 
     def _probed(self, tried: str, act: Callable[[], bool], expected: bool, yes: str, no: str) -> None:
         arrived = act()
         self._note(tried, "", yes if arrived else no, None)
-        check(arrived == expected, f"{tried}: {yes if expected else no}")
+        check(arrived == expected, f"{tried}: expected '{yes if expected else no}'")
 
     def _note(self, tried: str, through: str, answer: str, ms: float | None) -> None:
         self.report.seen.append(Seen(network=self.network, tried=tried, through=through, answer=answer, ms=ms))

@@ -23,7 +23,7 @@ def check(condition: bool, claim: str) -> None:
         LabFailed: ``condition`` is false.
     """
     if not condition:
-        raise LabFailed(f"not so: {claim}")
+        raise LabFailed(f"check failed: {claim}")
 
 
 def verdict(outcome: Outcome) -> str:
@@ -71,10 +71,10 @@ class Report:
             print_json({"nodes": list(names), "seen": [asdict(row) for row in self.seen], "seconds": durations})
             return
         say("")
-        table(["network", "tried", "through", "answer", "ms"], self._rows(), wrapped=["answer"])
+        table(["network", "operation", "through", "result", "ms"], self._rows(), wrapped=["result"])
         if self.measured:
             say("")
-            table(["measured", "seconds"], [[row.what, f"{row.seconds:.2f}"] for row in self.measured])
+            table(["measurement", "seconds"], [[row.what, f"{row.seconds:.2f}"] for row in self.measured])
 
     def _rows(self) -> list[list[str]]:
         """Return the table rows. The state of the network appears only in rows where it changes."""

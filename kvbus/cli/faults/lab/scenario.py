@@ -53,7 +53,7 @@ class _Proof:
         self._parted_one_way()
 
     def _whole(self) -> None:
-        self._begin("whole", "a value for both sides to start from")
+        self._begin("whole", "write an initial value")
         self._witness.put(self._lone, b"old", "ok", ctx=None)
         self._witness.connects(self._lone, self._far, True)
 
@@ -62,7 +62,7 @@ class _Proof:
         witness, names = self._witness, self._network.names
         sides = f"{self._lone} | {','.join(names[1:])}"
         seen = witness.get(self._far, [b"old"], "ok")
-        self._begin(sides, "the first writes come before anybody has noticed")
+        self._begin(sides, "write before the nodes detect the network partition")
         ways = parted_ways(sides, names)
         self._network.cut(ways)
         begun = monotonic()
@@ -71,9 +71,9 @@ class _Proof:
         witness.refused(self._lone, 2, "timeout", "no_quorum", deadline_ms=_BEFORE_NOTICED_MS)
         spent = monotonic() - begun
         noticed = witness.becomes("down", ways, _NOTICED_SECONDS)
-        witness.report.measure("cut_noticed", "the cut is noticed at both ends", spent + max(noticed.values()))
+        witness.report.measure("cut_noticed", "both sides detect the network partition", spent + max(noticed.values()))
 
-        self._begin(f"{sides}, noticed", "each side answers what it can")
+        self._begin(f"{sides}, noticed", "read and write on both sides")
         witness.get(self._lone, [b"A"], "degraded")
         witness.refused(self._lone, 2, "no_quorum")
         witness.put(self._far, b"B", "ok", ctx=seen.ctx)
@@ -83,7 +83,7 @@ class _Proof:
         witness.connects(self._far, self._third, True)
 
     def _healed(self) -> None:
-        self._begin("healed", "both writes are there, as siblings, until somebody replaces them")
+        self._begin("healed", "both writes remain as siblings until a client replaces them")
         self._recover("recovered", "all links are up again after the heal")
         found = self._witness.get(self._lone, [b"A", b"B"], "ok", r=_ALL_COPIES)
         self._witness.put(self._third, b"A+B", "ok", ctx=found.ctx, w=_ALL_COPIES)
@@ -97,11 +97,11 @@ class _Proof:
         """
         witness, lone, far = self._witness, self._lone, self._far
         way = f"{lone} -> {far}"
-        self._begin(way, "a datagram needs one direction, TCP both")
+        self._begin(way, "UDP needs only one direction, but TCP needs both")
         self._network.cut(parted_ways(way, self._network.names))
         noticed = witness.becomes("down", [(lone, far), (far, lone)], _NOTICED_SECONDS)
-        witness.report.measure("one_way_noticed_by_receiver", f"{way}: noticed by {far}", noticed[far, lone])
-        witness.report.measure("one_way_noticed_by_sender", f"{way}: noticed by {lone}", noticed[lone, far])
+        witness.report.measure("one_way_noticed_by_receiver", f"{way}: detected by {far}", noticed[far, lone])
+        witness.report.measure("one_way_noticed_by_sender", f"{way}: detected by {lone}", noticed[lone, far])
         witness.arrives(lone, far, False)
         witness.arrives(far, lone, True)
         witness.connects(far, lone, False)
@@ -110,7 +110,7 @@ class _Proof:
         witness.refused(far, _ALL_COPIES, "no_quorum")
         for name in (lone, far):
             witness.hears(self._third, name)
-        self._begin("healed again", "all copies are one")
+        self._begin("healed again", "all replicas converge")
         self._recover("one_way_recovered", "all links are up again after the second heal")
         found = witness.get(far, [b"A+B", b"C"], "ok", r=_ALL_COPIES)
         witness.put(lone, b"D", "ok", ctx=found.ctx, w=_ALL_COPIES)
