@@ -82,10 +82,10 @@ def test_invalid_credentials_are_rejected_counted_and_logged(locked: TemporaryCl
     unknown = another_clusters_key(locked, tmp_path / "a", names_this_one=True)
     foreign = another_clusters_key(locked, tmp_path / "b", names_this_one=False)
     for key, where, port, reason, told in (
-        ("", addresses, "client", "no key", "only clients with a key are let in"),
-        (unknown, addresses, "client", "unknown key", "this client's key is not known there"),
-        (foreign, addresses, "client", "wrong server key", "that cluster has another key"),
-        (locked.key, peers, "peer", "unknown key", "this client's key is not known there"),
+        ("", addresses, "client", "no key", "the cluster requires credentials"),
+        (unknown, addresses, "client", "unknown key", "the node does not know this client's key"),
+        (foreign, addresses, "client", "wrong server key", "the cluster's key does not match"),
+        (locked.key, peers, "peer", "unknown key", "the node does not know this client's key"),
     ):
         # The node may not notice a connection that the client closes first.
         wait_until(partial(told_and_counted, locked, (port, reason), where, key, told))
@@ -95,7 +95,7 @@ def test_invalid_credentials_are_rejected_counted_and_logged(locked: TemporaryCl
 
 
 def test_client_with_credentials_reports_an_unsecured_cluster(locked: TemporaryCluster) -> None:
-    told = pytest.raises(Unauthorized, match="plain text is spoken there")
+    told = pytest.raises(Unauthorized, match="the cluster is not secured")
     with TemporaryCluster(1) as plain, Client(plain.nodes["n1"].client, key=locked.key) as client, told:
         client.get(b"k")
 

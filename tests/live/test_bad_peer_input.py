@@ -91,7 +91,7 @@ def test_invalid_hello_is_rejected_with_a_fix_counted_and_logged(cluster: LocalC
     wrong = {
         "upgrade the older node": replace(good, version=PEER_PROTOCOL_VERSION + 1),
         "correct [cluster] name": replace(good, cluster="other"),
-        "is no other member": replace(good, name="n9"),
+        "is not another member": replace(good, name="n9"),
         "correct [cluster] initial_members": replace(good, name="n1"),
         "make [cluster] and [keyspaces] equal": replace(good, agreement="0" * 32),
         "another data directory": replace(good, node_id="f" * 32),
@@ -124,7 +124,7 @@ def test_frames_before_the_handshake_are_rejected(cluster: LocalCluster, strange
 def test_a_thousand_wrong_names_do_not_fill_the_log(cluster: LocalCluster, stranger: WireSocket) -> None:
     before, good = len(cluster.log("n1")), _hello(cluster, "n3")
     for number in range(2000):
-        assert "is no other member" in _refusal(stranger, replace(good, name=f"stranger-{number}" * 20).encode())
+        assert "is not another member" in _refusal(stranger, replace(good, name=f"stranger-{number}" * 20).encode())
     assert len(cluster.log("n1")) - before < 100_000
 
 

@@ -148,7 +148,7 @@ def test_all_keys_with_a_prefix_are_deleted_and_no_others(cluster: LocalCluster)
 def test_incr_in_an_ap_keyspace_is_rejected_with_advice(cluster: LocalCluster) -> None:
     done = kvbus(cluster, "incr", "cli-count")
     assert done.returncode == 1
-    assert "both sides of a cut network would count; use a CP keyspace" in done.stderr
+    assert "concurrent increments would conflict; use a CP keyspace" in done.stderr
 
 
 def test_get_shows_remaining_ttl_and_touch_extends_it(cluster: LocalCluster) -> None:
@@ -256,7 +256,7 @@ def test_check_reports_ok_or_its_findings(cluster: LocalCluster) -> None:
     cluster.kill("n3")
     done = kvbus(cluster, "check")
     assert (done.returncode, done.stderr) == (1, "")
-    assert re.match(r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot hear it)\n", done.stdout)
+    assert re.match(r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot reach it)\n", done.stdout)
     assert as_json(cluster, "check", code=1)["findings"][0]["name"] == "n3"
 
 
@@ -309,8 +309,8 @@ def test_unreachable_cluster_is_a_definite_error() -> None:
 def test_a_running_cluster_is_not_started_twice(cluster: LocalCluster) -> None:
     done = kvbus(cluster, "cluster", "up")
     assert done.returncode == 1
-    assert "is running already (n1, n2, n3)" in done.stderr
-    assert kvbus(cluster, "cluster", "start", "n1").stdout == "n1 is running already\n"
+    assert "is already running (n1, n2, n3)" in done.stderr
+    assert kvbus(cluster, "cluster", "start", "n1").stdout == "n1 is already running\n"
 
 
 def test_data_survives_cluster_down_and_up(tmp_path: Path) -> None:
@@ -320,7 +320,7 @@ def test_data_survives_cluster_down_and_up(tmp_path: Path) -> None:
         as_json(running, "put", "kept", "x", "--w", "2")
         # In a last-write-wins keyspace, every write ignores its context.
         assert kvbus(running, "delete", "gone", "--ctx", "", "--ks", "latest").stdout.startswith("deleted gone ")
-        assert kvbus(running, "delete", "kept", "--ctx", "").stdout.startswith("removed nothing ")
+        assert kvbus(running, "delete", "kept", "--ctx", "").stdout.startswith("deleted nothing ")
         assert kvbus(running, "cluster", "down").stdout == "stopped n1, n2\n"
         assert [node["pid"] for node in as_json(running, "cluster", "status")["nodes"]] == [None, None]
         for command in ("get", "kept"), ("top",):

@@ -19,7 +19,7 @@ from tests.fake_node import FakeNode, FakeStore
 
 ITEMS = [("a", "1"), ("", "2"), ("b", "3"), ("", "4")]
 KEYS = [key for key, _ in ITEMS]
-TOLD = r"^nobody looked at the replies of a batch, .*BadRequest: .*raise_on_error=True.*raise_on_error=False"
+TOLD = r"^the replies of a batch were never read, .*BadRequest: .*raise_on_error=True.*raise_on_error=False"
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def use(address: str, batch: Callable[[Client], object], then: Callable[[Client]
         then(client)
 
 
-@pytest.mark.filterwarnings("ignore:nobody looked")
+@pytest.mark.filterwarnings("ignore:the replies of a batch were never read")
 def test_uninspected_errors_are_raised_when_the_client_block_exits(address: str) -> None:
     for batch in (lambda client: client.put_many(ITEMS), lambda client: client.get_many(KEYS)):
         with pytest.raises(BadRequest):

@@ -69,7 +69,7 @@ def test_hanging_lookup_does_not_block_other_nodes(node: FakeNode, routing: Rout
 def test_error_reports_the_lookup_status_of_each_name(tell: Tell) -> None:
     tell("unknown.test")
     with Client(["unknown.test:7400", "hangs.test:7400"], deadline_ms=1500) as client:
-        told = r"unknown.test:7400 \(Name or service not known\), .*hangs.test:7400 \(the lookup of its name is not"
+        told = r"unknown.test:7400 \(Name or service not known\), .*hangs.test:7400 \(the DNS lookup has not"
         with pytest.raises(Unreachable, match=told):
             client.get("k")
 

@@ -73,7 +73,7 @@ def test_file_in_an_unknown_format_is_reported(unharmed_cluster: LocalCluster, t
     file = tmp_path / "notes.txt"
     file.write_text("hello\n")
     error = as_json(unharmed_cluster, "load", str(file), code=1)["error"]
-    assert error["message"].startswith(f"{file}: line 1 is neither JSON nor a table's header")
+    assert error["message"].startswith(f"{file}: line 1 is neither JSON nor a CSV header")
 
 
 KEYSPACES = """
@@ -132,7 +132,7 @@ def everything_comes_back(cluster: LocalCluster, folder: Path) -> None:
     assert as_json(cluster, "load", str(file))["loaded"] == 10_010
     assert {keyspace: dumped(cluster, keyspace) for keyspace in keyspaces} == before
     told = as_json(cluster, "load", str(file), "--ks", "copy", code=1)["error"]["message"]
-    assert "is for keyspace 'default', and --ks names 'copy'" in told
+    assert "is for keyspace 'default', but --ks is 'copy'" in told
     (folder / "other.jsonl").write_text('{"keyspace": "shop", "key": "a", "value": "1"}\n')
     assert as_json(cluster, "load", str(folder / "other.jsonl"), code=1)["error"]["code"] == "unknown_keyspace"
 
@@ -149,11 +149,11 @@ def test_prefix_without_matches_is_reported_with_a_hint(unharmed_cluster: LocalC
     done = run_kvbus("dump", "kv.jsonl", "--output", str(file), *where)
     assert (done.returncode, done.stdout, file.read_text()) == (3, "", "old")
     assert done.stderr == (
-        "no key of default begins with 'kv.jsonl'; a file is named with --output, a keyspace with --ks\n"
+        "no key in default begins with 'kv.jsonl'; use --output to name a file and --ks to select a keyspace\n"
     )
     done = run_kvbus("scan", "ca*", *where)
     assert (done.returncode, done.stdout) == (0, "")
-    assert "no key of default begins with 'ca*'; there are no wildcards" in done.stderr
+    assert "no key in default begins with 'ca*'; wildcards are not supported" in done.stderr
 
 
 def test_progress_is_shown_on_a_terminal(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:

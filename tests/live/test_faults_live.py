@@ -100,13 +100,13 @@ def test_status_lists_injected_faults(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 | n2,n3")
     run(breakable, "fault", "delay", "n2 -> n3", "--ms", "5", "--jitter-ms", "3")
     assert as_json(breakable, "status")["faults"] == ["partition: n1 | n2,n3", "delay 5 ms + 0 to 3: n2 -> n3"]
-    assert "until kvbus heal:\n  partition: n1 | n2,n3\n  delay" in run(breakable, "status")
+    assert "(remove them with kvbus heal):\n  partition: n1 | n2,n3\n  delay" in run(breakable, "status")
     listed = as_json(breakable, "fault", "list")["faults"]
     assert len(listed) == 9, "both ends of four directions, and one sender"
     assert breakable.metric("n1", "kvbus_fault_rules") == 4
     run(breakable, "heal")
     assert as_json(breakable, "status")["faults"] == []
-    assert run(breakable, "fault", "list") == "nothing is broken on purpose\n"
+    assert run(breakable, "fault", "list") == "no faults are injected\n"
 
 
 def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) -> None:
@@ -119,7 +119,7 @@ def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) ->
             if told == [("n1", "down"), ("n2", "up"), ("n3", "up")]:
                 break
             assert monotonic() < give_up, told
-    assert run(breakable, "check", code=1) == "n1 is down: it answers here, but n2 and n3 cannot hear it\n"
+    assert run(breakable, "check", code=1) == "n1 is down: it answers here, but n2 and n3 cannot reach it\n"
     assert "2 of 3 nodes up" in run(breakable, "top")
 
 
@@ -189,7 +189,7 @@ def test_network_partition_persists_when_one_side_restarts(breakable: LocalClust
     begun = monotonic()
     told = run(breakable, "cluster", "start", "n1")
     assert monotonic() - begun < 30, "it does not wait for links that are cut"
-    assert "its links not waited for (partition: n1 | n2,n3)" in told
+    assert "did not wait for its links because of injected faults (partition: n1 | n2,n3)" in told
     assert [rule["node"] for rule in as_json(breakable, "fault", "list")["faults"]] == ["n2", "n2", "n3", "n3"]
     sleep(0.5)  # By then, n1 has sent its first hellos.
     assert states(breakable, "n1") == {"n1": "up", "n2": "down", "n3": "down"}
@@ -200,7 +200,7 @@ def test_network_partition_persists_when_one_side_restarts(breakable: LocalClust
 
 def test_paused_node_is_listed_misses_fault_rules_and_resumes(breakable: LocalCluster) -> None:
     assert as_json(breakable, "pause", "n3")["nodes"][0]["state"] == "paused"
-    assert run(breakable, "pause", "n3") == "n3 is paused already\n"
+    assert run(breakable, "pause", "n3") == "n3 is already paused\n"
     shown = {node["name"]: node["state"] for node in as_json(breakable, "cluster", "status")["nodes"]}
     assert shown == {"n1": "running", "n2": "running", "n3": "paused"}
     assert "paused" in run(breakable, "cluster", "start", "n3")
@@ -267,7 +267,7 @@ def test_async_client_can_inject_and_heal_faults(breakable: LocalCluster) -> Non
     [
         (("partition", "n1 | n9"), 1, "no node 'n9'; there are: n1, n2, n3"),
         (("partition", "n1,n2,n3"), 1, 'write sides as "n1 | n2,n3"'),
-        (("fault", "drop", "n1 -> n2 -> n3"), 1, "is no direction"),
+        (("fault", "drop", "n1 -> n2 -> n3"), 1, "is not a valid direction"),
         (("fault", "drop", "n1", "--chance", "1.5"), 2, "chance must be a number"),
         (("fault", "delay", "n1"), 2, "--ms"),
         (("fault", "delay", "n1", "--ms", "70000"), 2, "60000"),

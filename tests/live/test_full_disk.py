@@ -159,7 +159,7 @@ def test_full_node_serves_reads_and_resumes_writes_when_space_is_freed(kind: str
             def is_told(errors: Sequence[ClientError]) -> bool:
                 # A failed flush deletes its partial output, which may free space briefly.
                 status = ("status", "--connect", nodes.nodes["n1"].client)
-                return all_read_only(errors) and "n1 takes no writes" in run_kvbus(*status).stdout
+                return all_read_only(errors) and "n1 is read-only" in run_kvbus(*status).stdout
 
             for leave_bytes in (2 << 20, 64 << 10):
                 disk.fill(leave_bytes)

@@ -154,7 +154,7 @@ def test_single_node_cluster_converges(pytester: pytest.Pytester, mode: str) -> 
 
 
 WRONG_MARKERS = {
-    "nods=3": "knows no 'nods'",
+    "nods=3": "does not accept 'nods'",
     "mode='fake'": "choose one of real, sim",
     "nodes=0": "at least one node",
     "mode='sim', secure=True": "no connections to encrypt",

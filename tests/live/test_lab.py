@@ -144,7 +144,7 @@ def test_failed_expectation_fails_the_lab_scenario(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("KVBUS_KEYSPACES__DEFAULT__W", "1")
     done = run_kvbus("lab")
     assert done.returncode == 1
-    assert "not so: put A through n1 ends degraded; it ended ok" in done.stderr
+    assert "check failed: put A through n1 should return degraded, but returned ok" in done.stderr
     assert "put old" in done.stdout, "what was seen until then is shown"
 
 
@@ -170,7 +170,7 @@ def test_nothing_is_left_when_a_process_of_the_lab_is_killed(victim: str) -> Non
     assert host() == before
     assert lab.returncode == (-signal.SIGKILL if killed == lab.pid else 1)
     if killed == unshare:
-        assert complaint == "kvbus: the lab was ended by SIGKILL; nothing of it is left\n"
+        assert complaint == "kvbus: the lab was killed by SIGKILL; it left nothing behind\n"
 
 
 @pytest.mark.usefixtures("machine")
@@ -221,7 +221,7 @@ def test_the_inner_part_refuses_to_run_on_the_host() -> None:
         env=environment(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 1
-    assert "start that one" in done.stderr
+    assert "run kvbus lab instead" in done.stderr
 
 
 @pytest.mark.usefixtures("machine")
@@ -242,7 +242,7 @@ def test_missing_bridge_filtering_is_reported_with_the_nft_error(
 def test_missing_program_is_reported_before_the_lab_starts() -> None:
     done = run_kvbus("lab", "--run", "--", "no-such-program", "--with", "options")
     assert done.returncode == 1
-    assert "there is no command 'no-such-program'" in done.stderr
+    assert "command 'no-such-program' not found" in done.stderr
 
 
 @pytest.mark.parametrize("missing", _TOOLS)
@@ -251,7 +251,7 @@ def test_a_missing_tool_is_named_with_its_package(missing: str, tmp_path: Path) 
         (tmp_path / tool).symlink_to(shutil.which("true") or "")
     check_tools(str(tmp_path))
     (tmp_path / missing).unlink()
-    with pytest.raises(ConfigError, match=rf"no {missing} on the PATH .*apt-get install [a-z]"):
+    with pytest.raises(ConfigError, match=rf"cannot find {missing} on the PATH .*apt-get install [a-z]"):
         check_tools(str(tmp_path))
 
 
@@ -259,7 +259,7 @@ def test_lab_requires_root_on_linux() -> None:
     check_user("linux", 0)
     with pytest.raises(ConfigError, match=r"run: sudo .* -m kvbus lab"):
         check_user("linux", 1000)
-    with pytest.raises(ConfigError, match="needs the network namespaces of Linux"):
+    with pytest.raises(ConfigError, match="needs Linux network namespaces"):
         check_user("darwin", 0)
 
 
@@ -272,7 +272,7 @@ def test_cut_and_heal_outside_a_lab_explain_how_to_run_them(
     assert done.returncode == 1
     assert "kvbus lab --run -- COMMAND" in done.stderr
     monkeypatch.setenv("KVBUS_LAB", "/dev/shm/kvbus-lab")
-    assert "where no lab is" in run_kvbus("lab", *words).stderr
+    assert "which is not a lab" in run_kvbus("lab", *words).stderr
 
 
 def test_usage_error_exits_with_status_2() -> None:

@@ -24,7 +24,7 @@ def grown(tmp_path: Path) -> Iterator[LocalCluster]:
         with Client(cluster.addresses) as client:
             client.put_many([(f"k{n}", "v") for n in range(50)], raise_on_error=True)
         told = cluster.command("add", "new", "--timeout", _PATIENCE)
-        assert told == f"new is a member and holds its share; it serves clients at {cluster.node('new').client}\n"
+        assert told == f"new has joined and holds its share of the data; it serves clients at {cluster.node('new').client}\n"
         yield cluster
 
 
@@ -37,13 +37,13 @@ def kvbus(cluster: LocalCluster, *arguments: str, code: int = 0) -> str:
 def test_decommissioned_node_is_stopped_and_removed_without_data_loss(grown: LocalCluster) -> None:
     assert "replicas would move" in kvbus(grown, "leave", "n1", "--preview")
     assert kvbus(grown, "leave", "n1", "--timeout", "0", code=1).startswith(
-        "n1 is leaving; its data are still on their"
+        "n1 is leaving; its data is still moving"
     )
-    assert "n1 has left and was stopped; its folder can be deleted" in kvbus(
+    assert "n1 has left and was stopped; you can delete its directory" in kvbus(
         grown, "leave", "n1", "--timeout", _PATIENCE
     )
     assert grown.names == ["n2", "n3", "new"]
-    assert kvbus(grown, "leave", "n1") == "n1 has left; stop it for good, and delete its data directory\n"
+    assert kvbus(grown, "leave", "n1") == "n1 has left; stop it permanently and delete its data directory\n"
     with Client(grown.addresses) as client:
         assert {getattr(reply, "value", reply) for reply in client.get_many([f"k{n}" for n in range(50)])} == {b"v"}
     assert [node["name"] for node in json.loads(kvbus(grown, "status", "-o", "json"))["nodes"]] == grown.names
@@ -58,7 +58,7 @@ def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grow
     kvbus(grown, "leave", "n2", "--lost", "--connect", grown.addresses[0])
     grown.command("down")
     refused = kvbus(grown, "cluster", "up", "--base-port", str(free_base_port(4)), code=1)
-    assert "leave out --base-port" in refused
+    assert "omit --base-port" in refused
     (grown.folder / "more.toml").write_text("[limits]\nsiblings = 7\n")
     told = kvbus(grown, "cluster", "up", "--config", str(grown.folder / "more.toml"))
     assert "n2 has left the cluster and is not started" in told
@@ -87,7 +87,7 @@ def test_last_initial_member_rejoins_empty_while_removed_nodes_still_run(tmp_pat
 
 def test_a_node_that_cannot_join_leaves_nothing_behind(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "c", nodes=1, room=1) as cluster:
-        assert "is no name" in kvbus(cluster, "cluster", "add", "bad name", code=1)
+        assert "'bad name' is not a valid" in kvbus(cluster, "cluster", "add", "bad name", code=1)
         assert cluster.names == ["n1"]
         assert not (cluster.folder / "bad name").exists()
         assert "it is the only member" in kvbus(cluster, "leave", "n1", code=1)

@@ -158,11 +158,11 @@ def test_node_force_removed_during_a_partition_rejects_requests_after_heal(tmp_p
         run_kvbus("leave", "n4", "--lost", "--connect", cluster.node("n1").client)
         assert shares(cluster).keys() == {"n1", "n2", "n3"}
         change(cluster, "heal")
-        assert cluster.says("n4", "n4 is no member any more")
+        assert cluster.says("n4", "n4 is no longer a member")
         give_up = monotonic() + 10
         while (found := cluster.http("n4", "/readyz"))[0] != 503 and monotonic() < give_up:
             sleep(0.1)
         assert found[0] == 503
-        assert "n4 is no member any more" in found[2]
+        assert "n4 is no longer a member" in found[2]
         with cluster.connect("n4") as wire:
             assert code_of(wire.ask(op="get", key=b"k")) == "shutting_down"

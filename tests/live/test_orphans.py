@@ -111,7 +111,7 @@ def test_interrupted_campaign_prints_partial_results(number: signal.Signals, tmp
             campaign.kill()
     assert campaign.returncode == 130
     assert "durable" in shown
-    assert "of 500 seeds; --resume FILE goes on next time" in shown
+    assert "of 500 seeds; use --resume FILE to make a campaign resumable" in shown
     assert said.startswith("stopped after ")
     assert len(said.splitlines()) == 1
 

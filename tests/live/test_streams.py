@@ -12,7 +12,7 @@ from tests.live.local_cluster import LocalCluster
 
 KVBUS = f"{sys.executable} -m kvbus"
 FULL = "kvbus: the output cannot be written: No space left on device\n"
-NO_INPUT = "kvbus: standard input is closed; give the command some, or name a value or file\n"
+NO_INPUT = "kvbus: standard input is closed; pipe data to the command, or pass a value or file as an argument\n"
 
 
 def said(cluster: LocalCluster, command: str, *, unbuffered: str = "") -> tuple[int, str]:

@@ -85,7 +85,7 @@ def test_an_unknown_variable_is_named(data: Path, monkeypatch: pytest.MonkeyPatc
 def test_missing_data_directory_error_suggests_mkdir(tmp_path: Path) -> None:
     told = complaint("node", "--config", str(config(tmp_path, data="nowhere")))
     assert "data_dir" in told
-    assert told.endswith(f"else create it: mkdir -p {tmp_path / 'nowhere'}")
+    assert told.endswith(f"or create it: mkdir -p {tmp_path / 'nowhere'}")
 
 
 @pytest.mark.parametrize(("offset", "key"), [(0, "client"), (1, "peer"), (2, "gossip"), (3, "http")])
@@ -130,7 +130,7 @@ def test_cluster_up_names_the_taken_port_and_leaves_nothing_behind(tmp_path: Pat
     base = free_base_port(3)
     with taken(base + 11):
         told = complaint("cluster", "up", "--dir", str(tmp_path / "c"), "--base-port", str(base))
-    assert told.startswith(f"port {base + 11} (n2's peer port) is taken by another process; choose others with --base")
+    assert told.startswith(f"port {base + 11} (n2's peer port) is in use by another process; choose others with --base")
     assert not (tmp_path / "c").exists()
 
 
@@ -146,7 +146,7 @@ def test_failed_cluster_up_restores_the_previous_settings(tmp_path: Path) -> Non
         before = (folder / "n1" / "config.toml").read_text()
         told = complaint("cluster", "up", *place, "--config", str(other), "--base-port", str(free_base_port(1)))
         assert "partitions" in told
-        assert told.endswith(f"start those that can one by one: kvbus cluster start NAME --dir {folder}")
+        assert told.endswith(f"start them individually with: kvbus cluster start NAME --dir {folder}")
         assert (folder / "n1" / "config.toml").read_text() == before
         assert not run_kvbus("cluster", "up", *place).returncode
     finally:
@@ -159,14 +159,14 @@ def test_cluster_folder_that_is_a_file_or_dangling_link_is_reported(tmp_path: Pa
     link.symlink_to(tmp_path / "nothing")
     for command in ("up", "status"):
         for path in (file, link):
-            assert complaint("cluster", command, "--dir", str(path)) == f"{path} is no folder; choose another --dir"
+            assert complaint("cluster", command, "--dir", str(path)) == f"{path} is not a directory; choose another --dir"
 
 
 def test_cluster_up_names_the_extra_file_for_its_invalid_settings(tmp_path: Path) -> None:
     extra = tmp_path / "extra.toml"
     for text, problem in (
         ("[keyspaces.default]\nreads = 1\n", "[keyspaces.default] reads: unknown key reads"),
-        ("[listen]\nclient = 'tcp://127.0.0.1:1'\n", "[listen] is different on each node and made by cluster up"),
+        ("[listen]\nclient = 'tcp://127.0.0.1:1'\n", "[listen] is generated for each node by cluster up"),
         ("cluster = 1\n", "[cluster]: 1 is wrong: it should be a table of settings"),
     ):
         extra.write_text(text)
@@ -181,7 +181,7 @@ def test_node_that_exits_during_cluster_up_is_reported_with_its_error(tmp_path: 
     (folder / "n2" / "data").mkdir(parents=True)
     (folder / "n2" / "data" / "holiday.jpg").write_bytes(b"")
     told = complaint("cluster", "up", "--dir", str(folder), "--base-port", str(free_base_port(3)))
-    assert told.startswith("n2 ended while it started: kvbus: ")
+    assert told.startswith("n2 exited during start-up: kvbus: ")
     assert "give the node its own data directory" in told
     assert not (folder / "cluster.json").exists()
 
@@ -204,14 +204,14 @@ def test_emptied_node_is_rebuilt_and_its_old_directory_is_refused(tmp_path: Path
         data.rename(folder / "new")
         (folder / "elsewhere").rename(data)
         told = complaint("cluster", "start", "n2", *place)
-        assert told.startswith("the nodes do not take each other in: n2 was started with another data directory since")
+        assert told.startswith("the nodes reject each other: n2 was started with another data directory since")
     finally:
         run_kvbus("cluster", "down", *place)
 
 
 def test_folder_without_a_cluster_suggests_cluster_up(tmp_path: Path) -> None:
     for command in (("get", "k"), ("cluster", "status"), ("cluster", "down")):
-        assert complaint(*command, "--dir", str(tmp_path)).endswith(f"make one: kvbus cluster up --dir {tmp_path}")
+        assert complaint(*command, "--dir", str(tmp_path)).endswith(f"create one: kvbus cluster up --dir {tmp_path}")
 
 
 def test_corrupt_cluster_json_is_reported(tmp_path: Path) -> None:

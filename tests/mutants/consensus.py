@@ -151,12 +151,12 @@ def snapshot_taken_again() -> None:
 MUTANTS = [
     Mutant(
         "cp-reads-unconfirmed", "a deposed leader serves reads", reads_unconfirmed,
-        test="tests/sim/test_cp_campaign.py::test_a_deposed_leader_whose_clock_is_slow_answers_no_old_value",
+        test="tests/sim/test_cp_campaign.py::test_deposed_leader_with_a_slow_clock_serves_no_stale_read",
     ),
     Mutant("cp-follower-reads-behind", "a follower serves stale reads", follower_reads_behind, _PROMISES, "cp"),
     Mutant(
         "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
-        test="tests/sim/test_cp_fast_paths.py::test_no_read_is_confirmed_by_one_that_may_be_in_a_later_term",
+        test="tests/sim/test_cp_fast_paths.py::test_replica_that_may_be_in_a_later_term_confirms_no_read",
     ),
     Mutant("cp-one-copy-is-enough", "the leader commits without a majority", one_copy_is_enough, _REPLACED, "cp"),
     Mutant("cp-cas-unchecked", "a cas ignores the revision", cas_unchecked, _PROMISES, "cp"),
@@ -168,22 +168,22 @@ MUTANTS = [
     ),
     Mutant(
         "raft-learners-count", "two emptied replicas elect a leader", learners_count,
-        test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_agree_on_nothing_while_the_third_node_is_away",
+        test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_form_no_majority_while_the_third_node_is_down",
     ),
     Mutant(
         "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteAnswer),
-        test=f"{_FAULTS}::test_power_cuts_during_elections_give_no_term_two_leaders",
+        test=f"{_FAULTS}::test_power_failures_during_elections_give_no_term_two_leaders",
     ),
     Mutant(
         "raft-entries-not-durable", "entries are acknowledged before they are durable", _send_at_once(AppendAnswer),
-        test="tests/sim/test_raft.py::test_one_history_whatever_fails",
+        test="tests/sim/test_raft.py::test_all_replicas_apply_one_history_under_random_faults",
     ),
     Mutant(
         "raft-any-answer-confirms", "late heartbeat responses confirm reads", any_answer_confirms,
-        test=f"{_FAULTS}::test_late_and_doubled_answers_confirm_no_read",
+        test=f"{_FAULTS}::test_late_and_duplicate_heartbeat_responses_confirm_no_read",
     ),
     Mutant(
         "raft-read-before-own-commit", "a new leader reads before its first commit", read_before_own_commit,
-        test=f"{_FAULTS}::test_reads_right_after_an_election_see_all_that_was_committed",
+        test=f"{_FAULTS}::test_reads_right_after_an_election_see_all_committed_entries",
     ),
 ]  # fmt: skip

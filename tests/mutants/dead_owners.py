@@ -73,19 +73,19 @@ MUTANTS = [
         "fallback-says-absent",
         "a fallback node reports an unknown key as absent",
         fallback_says_absent,
-        test=_SLOPPY_QUORUM + "test_a_fallback_without_a_copy_never_says_absent",
+        test=_SLOPPY_QUORUM + "test_fallback_node_never_reports_an_unknown_key_as_absent",
     ),
     Mutant(
         "changed-copy-removed",
         "hinted handoff removes a concurrent write",
         changed_copy_removed,
-        test=_SLOPPY_QUORUM + "test_what_is_written_while_it_is_handed_home_is_kept",
+        test=_SLOPPY_QUORUM + "test_write_during_hinted_handoff_is_kept",
     ),
     Mutant("handed-to-those-there", "hinted handoff removes records that an owner lacks", handed_to_those_there),
     Mutant(
         "owners-asked-only",
         "tombstone collection asks only the owners",
         owners_asked_only,
-        test=_COLLECTION + "test_an_old_copy_at_a_fallback_that_was_cut_off_does_not_bring_the_value_back",
+        test=_COLLECTION + "test_isolated_fallback_node_does_not_resurrect_a_value",
     ),
 ]

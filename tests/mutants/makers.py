@@ -120,7 +120,7 @@ def own_copy_counted_twice() -> None:
             self.answered |= self.awaited & -self.awaited
         return taken
 
-    replace_method(Batch, "take_answer", take_answer)
+    replace_method(Batch, "mark_answered", take_answer)
 
 
 def sibling_dropped() -> None:
@@ -166,7 +166,7 @@ MUTANTS = [
         "collected-by-timer",
         "tombstones are purged without asking other nodes",
         collected_by_timer,
-        test="tests/sim/test_tombstone_gc.py::test_nothing_is_collected_without_one_of_the_members_and_stats_name_it",
+        test="tests/sim/test_tombstone_gc.py::test_nothing_is_collected_while_a_member_is_down_and_stats_name_it",
     ),
     Mutant("sibling-dropped", "a merge keeps only two siblings", sibling_dropped),
 ]

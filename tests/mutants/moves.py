@@ -52,14 +52,14 @@ def carried_without_vote() -> None:
 MUTANTS = [
     Mutant(
         "taker-counts-at-once", "a new owner serves a partition before it has the data", taker_counts_at_once,
-        test=f"{_OWNERSHIP}::test_a_taker_counts_for_nothing_until_it_has_what_the_last_owner_had",
+        test=f"{_OWNERSHIP}::test_target_does_not_count_until_it_has_the_previous_owners_data",
     ),
     Mutant(
         "giver-goes-on-counting", "the previous owner still counts towards quorums", giver_goes_on_counting,
-        test=f"{_OWNERSHIP}::test_neither_giver_nor_taker_counts_for_requests_from_before_the_move_and_those_who_stay_do",
+        test=f"{_OWNERSHIP}::test_only_unmoved_replicas_count_for_requests_from_before_a_move",
     ),
     Mutant(
         "cp-carried-without-vote", "a moved replica can vote twice in a term", carried_without_vote,
-        test="tests/unit/cp/test_rebalancing_target.py::test_a_carried_replica_takes_part_once_it_has_everything_and_remembers_its_vote",
+        test="tests/unit/cp/test_rebalancing_target.py::test_moved_replica_participates_once_complete_and_keeps_its_vote",
     ),
 ]  # fmt: skip

@@ -103,7 +103,7 @@ def frozen_memtable_not_read() -> None:
 
 def written_key_stays_cached() -> None:
     """A write does not remove the key's old record from the row cache."""
-    replace_method(RowCache, "forget", lambda self, keys: None)
+    replace_method(RowCache, "invalidate", lambda self, keys: None)
 
 
 def flushed_record_comes_back() -> None:

@@ -229,7 +229,7 @@ def hedge_counts_twice() -> None:
             batch.answered |= slow
         original(self, batch, now, wall_ms, out)
 
-    replace_method(Reads, "_ask_next", ask_next)
+    replace_method(Reads, "_query_next", ask_next)
 
 
 def page_begins_too_late() -> None:
@@ -239,7 +239,7 @@ def page_begins_too_late() -> None:
     def answer(self: Scans, batch: Any, resume_at: bytes | None, now: float, out: Effects) -> None:
         original(self, batch, None if resume_at is None else resume_at[:-1] + b"\xff", now, out)
 
-    replace_method(Scans, "_answer", answer)
+    replace_method(Scans, "_send_page", answer)
 
 
 def torn_tail_accepted() -> None:
@@ -260,7 +260,7 @@ def last_record_not_replayed() -> None:
 
 def failed_append_kept() -> None:
     """A write that failed on a full disk stays in the memtable and is visible to reads."""
-    replace_method(Memtable, "take_back", lambda self, undo: None)
+    replace_method(Memtable, "roll_back", lambda self, undo: None)
 
 
 def unknown_write_resent() -> None:
@@ -306,7 +306,7 @@ MUTANTS = [
         "a failed append does not end the epoch lease",
         lease_outlives_failed_append,
         test="tests/sim/test_repairs.py"
-        "::test_a_version_that_a_full_disk_did_not_take_is_not_numbered_again_after_a_clean_restart",
+        "::test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart",
     ),
     Mutant("epoch-continued-after-crash", "epochs from before a restart are reused", epoch_continued_after_crash),
     Mutant("tombstone-is-absent", "a merge ignores tombstones", tombstone_is_absent),

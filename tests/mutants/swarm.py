@@ -57,7 +57,7 @@ def corrupt_source_is_kept() -> None:
         self._progress[partition].corrupt_peers.clear()
         return original(self, partition)
 
-    replace_method(rebalancing.Moving, "_giver", giver)
+    replace_method(rebalancing.Moving, "_copy_source", giver)
 
 
 MUTANTS = [

@@ -72,7 +72,7 @@ def test_blind_delete_does_not_make_corrupt_keys_absent(nodes: int) -> None:
         assert damaged
         for key in damaged:
             for ctx in (b"", None):
-                with pytest.raises(Corrupt, match="too few intact copies"):
+                with pytest.raises(Corrupt, match="too few intact replicas"):
                     client.delete(key, ctx=ctx)
             assert _is_corrupt(client, key)
 
@@ -82,7 +82,7 @@ def test_blind_delete_does_not_make_a_key_absent_that_the_intact_node_missed(coo
     world = missed_by_n3_alone(b"late", b"v")
     with world.client(coordinator) as client:
         if coordinator == "n1":
-            with pytest.raises(Corrupt, match="too few intact copies"):
+            with pytest.raises(Corrupt, match="too few intact replicas"):
                 client.delete(b"late", ctx=b"")
         else:
             client.delete(b"late", ctx=b"")
@@ -91,7 +91,7 @@ def test_blind_delete_does_not_make_a_key_absent_that_the_intact_node_missed(coo
             client.get(b"late", r=3)
     if coordinator == "n3":
         # The tombstone on n3 does not prove that the key was absent.
-        with world.client("n1") as client, pytest.raises(Corrupt, match="too few intact copies"):
+        with world.client("n1") as client, pytest.raises(Corrupt, match="too few intact replicas"):
             client.delete(b"late", ctx=b"")
         world.timeline.run(5.0)
         for name in world.names:
@@ -109,7 +109,7 @@ def test_blind_delete_does_not_resurrect_a_replaced_value(coordinator: str, last
     world = missed_by_n3_alone(KEYS[0], last)
     with world.client(coordinator) as client:
         if coordinator == "n1":
-            with pytest.raises(Corrupt, match="too few intact copies"):
+            with pytest.raises(Corrupt, match="too few intact replicas"):
                 client.delete(KEYS[0], ctx=b"")
         else:
             client.delete(KEYS[0], ctx=b"")
@@ -241,7 +241,7 @@ def test_write_blocked_by_a_corrupt_replica_reports_the_cause_and_succeeds_after
                 world.timeline.run(1.0)
                 client.put(key, b"new", w=3)
     assert refused
-    assert all("of 3, as a node's copy of the key is damaged" in message for message in refused)
+    assert all("of 3, because a node's record of the key is corrupt" in message for message in refused)
 
 
 @pytest.mark.parametrize(("nodes", "seconds"), [(1, 0.02), (3, 0.06)])

@@ -82,13 +82,13 @@ def test_invalid_increment_is_rejected_and_leaves_the_value_unchanged() -> None:
     client = cluster.client()
     for value in (b"ten", b"", b" 1", b"1_0", b"1" * 20):
         client.put(b"k", value)
-        with pytest.raises(BadRequest, match="is no integer"):
+        with pytest.raises(BadRequest, match="is not an integer"):
             client.incr(b"k")
         assert client.get(b"k").value == value
     client.put(b"k", b"%d" % (2**63 - 1))
-    with pytest.raises(BadRequest, match="no room in 64 bits"):
+    with pytest.raises(BadRequest, match="does not fit in 64 bits"):
         client.incr(b"k")
-    with pytest.raises(Unsupported, match="both sides of a cut network would count; use a CP keyspace"):
+    with pytest.raises(Unsupported, match="concurrent increments would conflict; use a CP keyspace"):
         client.incr(b"k", keyspace="cart")
 
 

@@ -174,7 +174,7 @@ def test_data_centre_keeps_at_least_as_many_nodes_as_replicas() -> None:
     world.join("n6")
     world.timeline.run(10)
     end_moves(world)
-    assert "3 copies" in refusal(ask(world, "n1", "admin.leave", name="n4"))[1]
+    assert "3 replicas" in refusal(ask(world, "n1", "admin.leave", name="n4"))[1]
     world.kill("n4")
     world.timeline.run(3)
     moved = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", dc="east")
@@ -188,7 +188,7 @@ def test_source_of_a_moving_sole_replica_cannot_be_force_removed() -> None:
     world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
     world.kill("n3")
     world.timeline.run(3)
-    assert "only copy" in refusal(ask(world, "n1", "admin.leave", name="n3", lost=True))[1]
+    assert "only replica" in refusal(ask(world, "n1", "admin.leave", name="n3", lost=True))[1]
 
 
 def test_target_of_a_rebuilding_source_counts_only_after_syncing_with_all_owners() -> None:
@@ -281,7 +281,7 @@ def test_decommissioned_node_replies_to_all_in_flight_requests(keyspace: str) ->
     ("fields", "fix"),
     [
         ({"cluster": "staging"}, "[cluster] name"),
-        ({"leader_dc": "east"}, "leave leader_dc out"),
+        ({"leader_dc": "east"}, "omit leader_dc"),
         ({"keyspaces": {"default": "ap"}}, '[keyspaces.agreed] mode = "cp"'),
     ],
 )

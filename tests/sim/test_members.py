@@ -92,7 +92,7 @@ def test_a_fourth_node_joins_and_another_one_leaves_and_nothing_is_lost() -> Non
     assert held(world, "n2") == []
     for keyspace in SPACES:
         code, message = refusal(ask(world, "n2", "get", ks=keyspace, key=b"k1"))
-        assert (code, "no member of the cluster any more" in message) == ("shutting_down", True)
+        assert (code, "no longer a member of the cluster" in message) == ("shutting_down", True)
 
 
 def test_node_force_removed_while_isolated_serves_no_reads_after_the_heal() -> None:

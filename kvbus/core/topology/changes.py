@@ -112,7 +112,7 @@ def _lost(document: Document, node: NodeIndex) -> Document:
     # A replica that was moving to the removed node is lost like its other replicas. A replica that was moving from it
     # is rebuilt from the other owners.
     moves = {
-        partition: move._replace(giver=None) if move.giver == node else move
+        partition: move._replace(source=None) if move.giver == node else move
         for partition, move in document.moves.items()
         if move.taker != node
     }

@@ -71,9 +71,9 @@ def test_each_case_has_the_expected_step_and_cause(history: list[Sample], step: 
 
 
 def test_reason_includes_the_figures() -> None:
-    assert decide(RULES, seen((20, HIGH)), NOW).reason == "4 nodes are 70% busy; 5 would do for 60%"
+    assert decide(RULES, seen((20, HIGH)), NOW).reason == "4 nodes are 70% busy; 5 needed for 60%"
     full = decide(RULES, seen((20, {"load": 0.1, "disk": 0.8})), NOW).reason
-    assert full == "a disk of 4 nodes is 80% full; 5 would do for 70%"
+    assert full == "a disk is 80% full with 4 nodes; 5 needed for 70%"
 
 
 @dataclass

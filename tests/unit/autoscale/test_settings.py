@@ -36,9 +36,9 @@ def test_omitted_settings_use_the_policy_defaults() -> None:
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"max": 2}, "max, 2, is less than min, 3"),
+        ({"max": 2}, "max (2) is less than min (3)"),
         ({"target": 60.0}, "--target: Input should be less than 1"),
-        ({"out_after": "soon"}, "--out-after: should be a time such as 90s, 2m or 1h"),
+        ({"out_after": "soon"}, "--out-after: should be a duration such as 90s, 2m or 1h"),
         ({"provider": "cloud"}, "--provider: Input should be 'local', 'command' or 'kubernetes'"),
         ({"max-nodes": 5}, "--max-nodes: there is no such setting; see --help"),
         ({"pauze": 5}, "--pauze: there is no such setting; did you mean --pause?"),
@@ -47,7 +47,7 @@ def test_omitted_settings_use_the_policy_defaults() -> None:
         ({"connect": "db1:7400"}, "--connect is for provider command or kubernetes, not local"),
         (
             {"provider": "kubernetes", "dir": "kv", "connect": "db1:7400"},
-            "--dir and --connect both say where the cluster is; give one of them",
+            "--dir and --connect are mutually exclusive; specify only one",
         ),
     ],
 )
@@ -63,7 +63,7 @@ def test_enclosing_table_is_reported_before_missing_settings() -> None:
 
 
 def test_a_missing_setting_is_named() -> None:
-    with pytest.raises(ConfigError, match=r"^--max: is missing; give it$"):
+    with pytest.raises(ConfigError, match=r"^--max: is required$"):
         autoscale_settings({"provider": "local"}, {})
 
 
@@ -91,7 +91,7 @@ def test_add_command_receives_the_new_nodes_environment(tmp_path: Path) -> None:
 
 def test_failed_command_is_reported_with_its_last_output() -> None:
     provider = CommandProvider("sh -c 'echo no room left; exit 3'", "true")
-    with pytest.raises(CommandFailed, match=r"^sh for db3 ended with 3: no room left$"):
+    with pytest.raises(CommandFailed, match=r"^sh for db3 exited with status 3: no room left$"):
         provider.add("db3", members("db1", "db2"))
 
 
@@ -118,7 +118,7 @@ def test_name_of_a_former_member_is_not_reused_after_folder_deletion(tmp_path: P
 def test_a_folder_has_one_controller_at_a_time(tmp_path: Path) -> None:
     place = ClusterFolder(tmp_path)
     held = claim(place)
-    with pytest.raises(ConfigError, match="another kvbus autoscale runs for"):
+    with pytest.raises(ConfigError, match="another kvbus autoscale is running for"):
         claim(place)
     os.close(held)
     os.close(claim(place))

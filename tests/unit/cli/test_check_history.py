@@ -99,8 +99,8 @@ def test_failure_is_printed_in_full_below_the_table() -> None:
     [
         ("nonsense", "standard input: line 1: not JSON"),
         ('{"client": 1}', "standard input: the header is missing"),
-        ('{"kvbus_history": 1}', "standard input: it has a header and no operation"),
-        (_TEXT, "standard input: none of its operations is one of put, get, delete, cas; try --model set"),
+        ('{"kvbus_history": 1}', "standard input: the history has a header but no operations"),
+        (_TEXT, "standard input: the history has no operation of type put, get, delete, cas; try --model set"),
     ],
 )
 def test_invalid_history_exits_with_status_2(text: str, told: str) -> None:
@@ -114,7 +114,7 @@ def test_unreadable_file_exits_with_status_2(tmp_path: Path) -> None:
     missing = str(tmp_path / "missing.jsonl")
     done = CliRunner().invoke(app, ["check-history", missing, "--model", "set"])
     assert done.exit_code == 2
-    assert done.stderr == f"kvbus: {missing} cannot be read: No such file or directory; name a recorded history\n"
+    assert done.stderr == f"kvbus: {missing} cannot be read: No such file or directory; pass the path of a recorded history\n"
 
 
 @pytest.mark.parametrize("arguments", [[], ["--model", "queue"], ["--model", "set", "--budget", "0"]])
@@ -124,7 +124,7 @@ def test_usage_error_exits_with_status_2(arguments: list[str]) -> None:
 
 def test_help_shows_the_default_budget() -> None:
     text = " ".join(CliRunner().invoke(app, ["check-history", "--help"], env={"COLUMNS": "200"}).stdout.split())
-    assert f"{DEFAULT_BUDGET:,} if not given" in text
+    assert f"The default is {DEFAULT_BUDGET:,}" in text
 
 
 def test_the_other_commands_do_not_load_the_checkers() -> None:

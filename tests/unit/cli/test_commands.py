@@ -70,7 +70,7 @@ def test_help_shows_no_python_types_and_fits_80_columns(
 
 def test_help_paragraphs_wrap_at_the_terminal_width() -> None:
     told = CliRunner().invoke(app, ["cluster", "up", "--help"], env={"COLUMNS": "200"}).output
-    assert "starts that one again, with its data and, where no option says otherwise, its settings." in told
+    assert "The cluster keeps its data, and it keeps every setting that you do not override with an option." in told
 
 
 def test_bash_completes_commands_and_options() -> None:
@@ -107,8 +107,8 @@ def test_ctrl_c_exits_silently(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["--role", "read"], "name it"),
-        (["--ks", "cart"], "name it"),
+        (["--role", "read"], "give the client's name"),
+        (["--ks", "cart"], "give the client's name"),
         (["shop", "--replace", "--role", "read"], "shop keeps its role and keyspaces"),
         (["shop", "--drop-old", "--ks", "cart"], "shop keeps its role and keyspaces"),
     ],

@@ -38,11 +38,11 @@ def test_the_user_names_the_columns_of_keys_and_values() -> None:
 @pytest.mark.parametrize(
     ("columns", "reason"),
     [
-        (Columns("SKU", "Name"), "a column 'Größe'.*--skip-others"),
+        (Columns("SKU", "Name"), "unknown column 'Größe'.*--skip-others"),
         (Columns("SKU", "Price", True), "no column 'Price'.*: SKU, Name, Größe, Value"),
         (Columns("Nr", "Name", True), "no column is called 'Nr'; line 1 is: *SKU;Name"),
         (Columns("Name", "Name", True), "no column"),
-        (Columns(), "neither JSON nor a table's header.*--key and --value"),
+        (Columns(), "neither JSON nor a CSV header.*--key and --value"),
     ],
 )
 def test_a_column_is_never_guessed(columns: Columns, reason: str) -> None:
@@ -61,13 +61,13 @@ def test_explicit_encoding_is_used() -> None:
         assert pairs(found) == {"0017": "Öl", "0018": "Tee"}
     marked = ITEMS.encode("utf-8-sig")
     assert pairs(read(marked, Columns("SKU", "Name", True), "windows-1252")) == {"0017": "Öl", "0018": "Tee"}
-    with pytest.raises(ConfigError, match="if 'KU;Name;Größe;Value' is right, load it with --encoding windows-1252"):
+    with pytest.raises(ConfigError, match="if 'KU;Name;Größe;Value' looks right, use --encoding windows-1252"):
         read(ITEMS.encode("windows-1252"), Columns("Größe", "Name", True))
 
 
 def test_a_first_line_may_be_long() -> None:
     assert pairs(read(f"key,value\na,{'x' * 200_000}\n"))["a"] == "x" * 200_000
-    with pytest.raises(ConfigError, match="line 1 is neither JSON nor a table's header"):
+    with pytest.raises(ConfigError, match="line 1 is neither JSON nor a CSV header"):
         read("x" * 200_000)
 
 
@@ -122,4 +122,4 @@ def test_a_text_that_a_spreadsheet_would_change_is_written_as_base64(text: str) 
 def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
     whole, (line, problem) = read('key,value\na,1\nb,"2\nc,3\n')
     assert whole == (2, Record(b"a", (Version(b"1", None),)))
-    assert (line, str(problem)) == (3, "a quote is opened here and never closed; close it, or get the whole file")
+    assert (line, str(problem)) == (3, "a quote is opened here and never closed; close it, or check whether the file is truncated")

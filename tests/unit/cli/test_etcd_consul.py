@@ -31,7 +31,7 @@ def test_an_export_of_etcd_is_loaded(indent: int | None) -> None:
 def test_incomplete_etcd_export_is_reported() -> None:
     found, _ = read(json.dumps({"header": HEADER, "kvs": [CART], "more": True, "count": 9}))
     assert found[0] == STORED[0]
-    assert "etcd had 9 keys, and 1 are here" in str(found[1])
+    assert "etcd had 9 keys, but the file has only 1" in str(found[1])
     [problem], _ = read(json.dumps({"header": HEADER, "kvs": [{"key": "Y2FydA=="}], "count": 1}))
     assert "--keys-only" in str(problem)
 

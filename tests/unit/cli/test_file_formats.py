@@ -59,12 +59,12 @@ def test_an_object_holds_a_value_for_each_key() -> None:
 def test_key_value_object_must_be_the_whole_file() -> None:
     objects = '{\n  "name": "pear",\n  "price": 2\n}\n'
     assert read(objects.encode())[0] == [("name", "pear", None), ("price", "2", None)]
-    with pytest.raises(ConfigError, match="line 1 begins an object that is no record, and more follows"):
+    with pytest.raises(ConfigError, match="line 1 begins an object that is not a record, and more data follows"):
         read(objects.encode() * 2)
     record = '{\n  "key": "pear",\n  "value": 2.50\n}\n'
     assert read((record + objects).encode()) == (
         [PEAR],
-        {5: 'there is no field \'name\'; write {"key": "…", "value": …}, and ttl_ms where the value is to end'},
+        {5: 'there is no field \'name\'; write {"key": "…", "value": …}, and add ttl_ms if the value should expire'},
     )
 
 
@@ -120,12 +120,12 @@ def test_dump_output_round_trips(key: bytes, versions: list[tuple[bytes, int | N
         ('{"key": "", "value": 2}', "at least one"),
         ('{"key": "\\ud800", "value": 2}', "surrogate"),
         ('{"key": "k", "value": 2, "tll_ms": 5}', "no field 'tll_ms'"),
-        ('{"key": "k", "value": 2, "value": 3}', "'value' stands there twice"),
+        ('{"key": "k", "value": 2, "value": 3}', "'value' appears twice"),
         ('{"key": "k", "value": 2, "Value": 3}', "twice"),
-        ('{"key": "k", "value": 2, "value_b64": "AA=="}', "exclude each other"),
+        ('{"key": "k", "value": 2, "value_b64": "AA=="}', "cannot be combined"),
         ('{"key": "k", "value_b64": "§"}', "not Base64"),
-        ('{"key": "k", "siblings": []}', "siblings stand"),
-        ('{"key": "k", "siblings": ["x"]}', "a sibling has"),
+        ('{"key": "k", "siblings": []}', "siblings must be"),
+        ('{"key": "k", "siblings": ["x"]}', "a sibling must have"),
         ('{"key": "k", "value": "x", "ttl_ms": 0}', "ttl_ms must be .* not 0"),
         ('{"key": "k", "value": "x", "ttl_ms": 1.5}', "ttl_ms must be .* not 1.5"),
         ('{"key": "k", "value": "x", "ttl_ms": "1,000"}', "1,000 may be 1 or 1000"),
@@ -151,8 +151,8 @@ def test_wrong_encoding_is_reported_with_a_suggestion() -> None:
         assert read(text.encode("latin-1")) == (
             [("a", "1", None)],
             {
-                number: "byte 0xe9 is no text in the file's encoding; if 'é' is right, load it with --encoding "
-                "windows-1252, else with another one, or save it as UTF-8"
+                number: "byte 0xe9 is invalid in the file's encoding; if 'é' looks right, use --encoding "
+                "windows-1252; otherwise try another encoding, or save the file as UTF-8"
             },
         )
 
@@ -161,27 +161,27 @@ def test_a_bad_row_of_a_table_is_named_by_its_line() -> None:
     found, problems = read(b'key,value\na,"1\n1"\nb\nc,2,3\n,4\n"d"x,5\ne,6\n')
     assert found == [("a", "1\n1", None), ("e", "6", None)]
     assert list(problems) == [4, 5, 6, 7]
-    assert "the row has no value; end it with the separator" in problems[4]
-    assert "'3' stands under no column" in problems[5]
+    assert "the row has no value; for an empty value, end the row with the separator" in problems[4]
+    assert "'3' has no column header" in problems[5]
 
 
 def test_truncated_file_is_reported() -> None:
     found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "value": "2"}\n')
-    assert (len(found), problems) == (2, {2: "the array has no end; the file may have been cut off"})
+    assert (len(found), problems) == (2, {2: "the array is not closed; the file may be truncated"})
     found, problems = read(b'[{"key": "a", "value": "1"},\n{"key": "b", "va')
     assert (len(found), list(problems)) == (1, [2])
     packed = gzip.compress(b"".join(b'{"key": "%d", "value": "1"}\n' % n for n in range(99_999)))
     found, problems = read(packed[: len(packed) // 2])
     assert found
-    assert [reason for reason in problems.values() if "damaged from here on" in reason]
+    assert [reason for reason in problems.values() if "corrupt from this line on" in reason]
 
 
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"hello\nworld\n", "line 1 is neither JSON nor a table's header"),
+        (b"hello\nworld\n", "line 1 is neither JSON nor a CSV header"),
         (b"key\na\n", "no column value"),
-        (b"key,value,colour\na,1,red\n", "a column 'colour'"),
+        (b"key,value,colour\na,1,red\n", "unknown column 'colour'"),
         (b"PK\x03\x04" + bytes(99), "save it as CSV"),
     ],
 )

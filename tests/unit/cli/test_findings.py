@@ -82,17 +82,17 @@ def test_isolated_nodes_view_does_not_affect_other_members() -> None:
     accounts = [account("n1", ("n1",), (None, None)), account("n2", ("n2", "n3")), account("n3", ("n2", "n3"))]
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
     assert told(keyspaces, members, *accounts) == [
-        "n1 is down: it answers here, but n2 and n3 cannot hear it",
-        "keyspace strict refuses writes of all keys: too few of their copies can be reached",
+        "n1 is down: it answers here, but n2 and n3 cannot reach it",
+        "keyspace strict rejects writes of all keys: too few of their replicas are reachable",
     ]
 
 
 def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
     members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3")]
     assert told({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
-        "n2 is suspect: it does not answer, and n1 cannot hear it",
+        "n2 is suspect: it does not answer, and n1 cannot reach it",
         "n3 does not answer",
-        "keyspace bank refuses reads and writes of some keys: no majority of their copies has a leader",
+        "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader",
     ]
 
 
@@ -100,7 +100,7 @@ def test_missing_replicas_are_reported_by_the_node_that_lacks_them() -> None:
     keeper = account("n1", stats={"ap_pending_hints_for_n3": 1200})
     filled = replace(account("n2"), stats={"ap_filling": 1})
     assert told({"default": AP}, [view(name) for name in NAMES], keeper, filled, account("n3")) == [
-        "n2 had its data directory emptied or restored; all other owners of its keys fill it",
+        "n2 had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
         "n3 lacks up to 1,200 keys, which n1 will send it",
     ]
 
@@ -125,13 +125,13 @@ def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ..
     [
         (2, 2, {"a": 3}, "the last write"),
         (1, 3, {"a": 3}, "the last write"),
-        (1, 1, {"a": 3}, "maybe old data"),
+        (1, 1, {"a": 3}, "possibly stale data"),
         ("local_quorum", "local_quorum", {"a": 3}, "the last write"),
         ("local_quorum", "each_quorum", {"a": 3, "b": 3}, "the last write"),
         ("local_quorum", "local_quorum", {"a": 3, "b": 3}, "the last write in its data centre"),
-        (2, 2, {"a": 3, "b": 3}, "mostly the last write in its data centre"),
-        (2, 2, {"a": 4, "b": 4}, "maybe old data"),
-        ("local_one", "each_quorum", {"a": 3, "b": 3}, "maybe old data"),
+        (2, 2, {"a": 3, "b": 3}, "usually the last write in its data centre"),
+        (2, 2, {"a": 4, "b": 4}, "possibly stale data"),
+        ("local_one", "each_quorum", {"a": 3, "b": 3}, "possibly stale data"),
         ("one", "all", {"a": 3, "b": 3}, "the last write"),
     ],
 )

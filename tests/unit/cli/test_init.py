@@ -87,10 +87,10 @@ def test_machines_added_later_join_with_the_existing_settings(tmp_path: Path) ->
     assert [(member.dc, member.client) for member in fourth.members] == [("west", "tcp://db4:7400")]
     assert "KVBUS_CONNECT=10.0.0.1:7400,10.0.0.2:7400,10.0.0.9:7400,db4:7400\n" in told
     before = files(folder)
-    assert "new nodes join as it is; leave out --insecure" in init(folder, "n5@east=10.0.0.5", "--insecure")
-    assert "n5 has no data centre, and others have; write n5@DC=ADDRESS" in init(folder, "n5=10.0.0.5")
+    assert "new nodes inherit its security settings; omit --insecure" in init(folder, "n5@east=10.0.0.5", "--insecure")
+    assert "n5 has no data centre, but other machines do; write n5@DC=ADDRESS" in init(folder, "n5=10.0.0.5")
     (folder / "keys").rename(tmp_path / "safe")
-    assert "put the cluster's keys back there" in init(folder, "n5@east=10.0.0.5")
+    assert "restore the cluster's credentials" in init(folder, "n5@east=10.0.0.5")
     (tmp_path / "safe").rename(folder / "keys")
     assert files(folder) == before
 
@@ -107,7 +107,7 @@ def test_machines_replaced_in_turn_join_the_current_members(tmp_path: Path) -> N
 def test_address_is_reusable_once_the_old_members_folder_is_removed(tmp_path: Path) -> None:
     init(tmp_path, THREE)
     before = files(tmp_path)
-    assert f"{tmp_path / 'n1'} is there already; move it away" in init(tmp_path, THREE)
+    assert f"{tmp_path / 'n1'} already exists; move it" in init(tmp_path, THREE)
     assert "10.0.0.3 is the address of n3; give n4 its own" in init(tmp_path, "n4=10.0.0.3")
     assert files(tmp_path) == before
     rmtree(tmp_path / "n3")
@@ -118,7 +118,7 @@ def test_address_is_reusable_once_the_old_members_folder_is_removed(tmp_path: Pa
 @pytest.mark.parametrize("there", ["n2", "keys"])
 def test_nothing_is_overwritten(tmp_path: Path, there: str) -> None:
     (tmp_path / there).mkdir()
-    assert f"{tmp_path / there} is there already; move it away" in init(tmp_path, THREE)
+    assert f"{tmp_path / there} already exists; move it" in init(tmp_path, THREE)
     assert [path.name for path in tmp_path.iterdir()] == [there]
 
 
@@ -128,16 +128,16 @@ def test_nothing_is_overwritten(tmp_path: Path, there: str) -> None:
         (" ,", "write --members n1=10.0.0.1,"),
         ("10.0.0.1", "write NAME=ADDRESS, such as n1=10.0.0.1"),
         ("n1=", "write NAME=ADDRESS"),
-        ("=10.0.0.1", "'' in '=10.0.0.1' is no name"),
-        ("../n1=10.0.0.1", "use 1 to 64 of"),
-        ("n1@=10.0.0.1", "use 1 to 64 of"),
+        ("=10.0.0.1", "'' in '=10.0.0.1' is not a valid name"),
+        ("../n1=10.0.0.1", "use 1 to 64 characters"),
+        ("n1@=10.0.0.1", "use 1 to 64 characters"),
         ("keys=10.0.0.1", "choose another name"),
-        ("n1=10.0.0.1:7400", "write it alone"),
-        ("n1=tcp://10.0.0.1", "write it alone"),
-        ("n1=10.0.0.1,n2=10.0.0.256", "'10.0.0.256' is no address; write one such as 10.0.0.1"),
-        ("n1=localhost,n2=10.0.0.2", "write the address at which the others reach n1"),
-        ("n1=10.0.0.1,n2=127.0.0.1", "write the address at which the others reach n2"),
-        ("n1=0.0.0.0", "write the one at which the others reach n1"),
+        ("n1=10.0.0.1:7400", "omit the port"),
+        ("n1=tcp://10.0.0.1", "omit the port"),
+        ("n1=10.0.0.1,n2=10.0.0.256", "'10.0.0.256' is not a valid address; use an IP address such as 10.0.0.1"),
+        ("n1=localhost,n2=10.0.0.2", "use the address at which the other machines reach n1"),
+        ("n1=10.0.0.1,n2=127.0.0.1", "use the address at which the other machines reach n2"),
+        ("n1=0.0.0.0", "use the address at which the other machines reach n1"),
         ("n1=10.0.0.1,n1=10.0.0.2", "give each machine its own name"),
         ("n1=fd00::1,n2=[FD00::1]", "give each machine its own address"),
         ("n1@east=10.0.0.1,n2=10.0.0.2", "write n2@DC=ADDRESS"),

@@ -92,7 +92,7 @@ def test_truncated_value_prints_a_hint_to_use_json(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     table(["value"], [["v" * 41]], cut=["value"])
-    assert capsys.readouterr().err == "what ends in … is cut; -o json shows all of it\n"
+    assert capsys.readouterr().err == "cells that end in … are truncated; use -o json to see them in full\n"
     table(["value"], [["v" * 40]], cut=["value"])
     assert not capsys.readouterr().err
 
@@ -161,11 +161,11 @@ def test_explain_follows_the_textbooks_headings() -> None:
     assert "n3  lost" in text
     assert "n1  hit, 2 versions" in text
     assert "n2  miss" in text
-    assert text.count("n4  the node's engine does not tell") == 3
-    assert "n1  not asked: the memtable has it" in text
-    assert "n2  table-00000003  surely not here" in text
-    assert "n2  table-00000001, level 1, block 7, from the disk: 1 version" in text
-    assert "    table-00000000, level 2, block 0, from the block cache: not there, the filter was wrong" in text
+    assert text.count("n4  not reported by the node's engine") == 3
+    assert "n1  not checked: found in the memtable" in text
+    assert "n2  table-00000003  definitely absent" in text
+    assert "n2  table-00000001, level 1, block 7, from disk: 1 version" in text
+    assert "    table-00000000, level 2, block 0, from the block cache: not found (Bloom filter false positive)" in text
 
 
 def test_addresses_come_from_the_option_then_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +190,7 @@ def test_missing_cluster_location_error_names_both_options(monkeypatch: pytest.M
 
 @pytest.mark.parametrize("address", ["tcp://a", "tcp://:1", "tcp://a:x"])
 def test_a_malformed_address_is_named(address: str) -> None:
-    with pytest.raises(typer.BadParameter, match=f"'{address}' is no node address; write tcp://host:port"):
+    with pytest.raises(typer.BadParameter, match=f"'{address}' is not a valid node address; use tcp://host:port"):
         addresses(None, address)
 
 

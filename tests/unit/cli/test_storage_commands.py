@@ -55,7 +55,7 @@ def test_log_is_listed_record_by_record(data_dir: Path) -> None:
     said = lines(told)
     assert said[0] == "log-00000004: log segment, version 1, 472 bytes"
     assert "newest LSN before 6" in said
-    assert "ends at byte 472, with a seal, with the file" in said
+    assert "ends at byte 472, with a seal, at the end of the file" in said
     assert "offset LSN kind keys bytes synced holds" in said
     assert "157 9 RECORD 3 93 107 00000001/2/key 008" in said
     assert "107 8 PURGE 1 21 107 00000001/2/key 007" in said
@@ -70,7 +70,7 @@ def test_blank_file_for_the_next_segment_is_not_corruption(data_dir: Path) -> No
     blank.write_bytes(bytes(4096))
     told = kvbus("inspect", blank)
     assert told.exit_code == 0
-    assert "holds nothing but zeros: kept ready for the log's next segment, if this is" in lines(told)
+    assert "holds only zeros: a spare for the next segment, if this is the last" in lines(told)
     assert "1 leftover" in kvbus("verify", data_dir).stdout
     (data_dir / LOG).unlink()
     (missing,) = (file for file in as_json("verify", data_dir)["files"] if file["name"] == LOG)
@@ -85,7 +85,7 @@ def test_table_is_listed_block_by_block(data_dir: Path) -> None:
     assert "entries 20" in said
     assert "removed keys 1" in said
     assert "first key 00000001/2/key 020" in said
-    assert any(line.startswith("filter ") and line.endswith("a key, 6 probes") for line in said)
+    assert any(line.startswith("filter ") and line.endswith("per key, 6 probes") for line in said)
     assert "offset stored as bytes entries removed up to" in said
     found = as_json("inspect", data_dir / TABLE, "--keys", "--limit", "1000")
     blocks, keys = found["listings"]
@@ -99,9 +99,9 @@ def test_table_is_listed_block_by_block(data_dir: Path) -> None:
 def test_manifest_lists_its_edits_and_then_the_live_tables(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / MANIFEST)
     text = " ".join(told.stdout.split())
-    assert "table 6 stands in level 0, run 7: 20 entries in 803 bytes, 00000001/2/key 020 to" in text
-    assert "table 1 goes" in text
-    assert "the log counts from segment 4; up to LSN 6 all is in tables" in text
+    assert "table 6 is in level 0, run 7: 20 entries in 803 bytes, 00000001/2/key 020 to" in text
+    assert "table 1 is removed" in text
+    assert "the log starts at segment 4; flushed up to LSN 6" in text
     (_, tables) = as_json("inspect", data_dir / MANIFEST)["listings"]
     assert [(row["level"], row["run"], row["table"]) for row in tables["rows"]] == [(0, 7, 6), (1, 0, 5)]
 
@@ -138,7 +138,7 @@ def test_corruption_does_not_hide_the_rest_of_a_file(data_dir: Path) -> None:
     told = kvbus("inspect", data_dir / LOG)
     assert told.exit_code == 1
     said = lines(told)
-    assert "ends at byte 157, in damage" in said
+    assert "ends at byte 157, at a damaged record" in said
     assert "records: 2" in said
     assert "records after the end: 3" in said
     assert any(line.startswith("279 10 RAFT_ENTRY 0 54 279 group 1, entries") for line in said)
@@ -194,7 +194,7 @@ def test_intact_directory_passes_and_is_not_modified(data_dir: Path) -> None:
     assert said[0] == "ok manifest-00000001 534 5 edits: 2 tables, log from segment 4"
     assert said[3] == "ok log-00000004 472 6 records, LSN 7 to 11, sealed"
     assert "4 ok, 0 damaged, 0 leftover; 2,799 bytes" in said
-    assert "not the engine's: node.json" in said
+    assert "not engine files: node.json" in said
     assert {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in data_dir.iterdir()} == before
 
 

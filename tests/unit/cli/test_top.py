@@ -56,7 +56,7 @@ def test_a_row_says_how_busy_the_event_loop_is() -> None:
 def test_a_frame_names_a_node_whose_disk_is_nearly_full() -> None:
     full = told({"engine_table_bytes": 900 << 20, "disk_free_mib": 300})
     text = drawn([view("n1"), view("n2")], {"n1": full, "n2": told({"engine_table_bytes": 9, "disk_free_mib": 300})})
-    assert "n1 uses 75% of the disk that it can have." in text
+    assert "n1 uses 75% of its available disk space." in text
     assert "n2 uses" not in text
 
 
@@ -64,7 +64,7 @@ def test_frame_names_the_down_node_and_the_holders_of_its_hints() -> None:
     keeper = told({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
     text = drawn([view("n1"), view("n2", "down", ("n1", "n3")), view("n3")], {"n1": keeper, "n2": told(), "n3": keeper})
     assert "2 of 3 nodes up" in text
-    assert "n2 is down: it does not answer, and n1 and n3 cannot hear it." in text
+    assert "n2 is down: it does not answer, and n1 and n3 cannot reach it." in text
     assert "Up to 2,400 keys wait for n2; n1 and n3 will send them when it is back." in text
 
 
@@ -72,7 +72,7 @@ def test_isolated_node_is_down_even_if_it_responds_to_top() -> None:
     nodes = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     text = drawn(nodes, dict.fromkeys(("n1", "n2", "n3"), told({})))
     assert "2 of 3 nodes up" in text
-    assert "n1 is down: it answers here, but n2 and n3 cannot hear it." in text
+    assert "n1 is down: it answers here, but n2 and n3 cannot reach it." in text
 
 
 def test_a_frame_names_the_node_that_is_being_repaired() -> None:

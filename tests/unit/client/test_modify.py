@@ -77,7 +77,7 @@ def test_a_merge_function_without_return_writes_nothing(rev: int | None) -> None
 
     change = modify(forgets)
     change.request(Operation, 0.0)
-    with pytest.raises(TypeError, match="what merge returns must be bytes or str, not NoneType"):
+    with pytest.raises(TypeError, match="the result of merge must be bytes or str, not NoneType"):
         change.take(read([b"a"], rev), 0.0)
 
 

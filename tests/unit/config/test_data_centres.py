@@ -38,9 +38,9 @@ def test_sites_specification_is_parsed() -> None:
     [
         ("east", "east: '' is neither a number of nodes nor 'witness'"),
         ("east=0", "east: 0 is neither"),
-        ("east=1,east=2", "'east' stands there twice"),
-        ("=3", "'' is no name"),
-        ("north=witness", "somebody must hold the data"),
+        ("east=1,east=2", "'east' appears twice"),
+        ("=3", "'' is not a valid data centre name"),
+        ("north=witness", "all nodes are witnesses"),
     ],
 )
 def test_invalid_sites_specification_is_rejected(text: str, problem: str) -> None:
@@ -82,7 +82,7 @@ def test_only_a_returning_witness_may_join_a_data_centre_without_replicas() -> N
     ]
     document = Topology.first(members=members, partitions=16, replicas=sites.replicas).state
     for name in ("n1", "n4"):
-        with pytest.raises(BadRequest, match=r"no copies go to 'dc1'; take for \[node\] dc one of east, west"):
+        with pytest.raises(BadRequest, match=r"no replicas are placed in 'dc1'; set \[node\] dc to one of east, west"):
             joined(document, Machine(name=name, client="c", peer="p", gossip="g"), "voter")
     moved = joined(document, Machine(name="n3", client="elsewhere", peer="p", gossip="g", dc="north"), "voter")
     assert (moved.entries[2].member.client, moved.entries[2].member.witness) == ("elsewhere", True)

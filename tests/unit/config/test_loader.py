@@ -168,7 +168,7 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
         ),
         (
             "[cluster]\npartitions = 48",
-            "FILE: [cluster] partitions: partitions = 48: take a power of two from 1 to 65536, such as 64",
+            "FILE: [cluster] partitions: partitions = 48: use a power of two from 1 to 65536, such as 64",
         ),
         (
             "[cluster]\nreplicas = { dc1 = 0 }",
@@ -176,11 +176,11 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
         ),
         (
             "[cluster]\nreplicas = { dc9 = 1 }",
-            "FILE: [cluster] replicas: no member lies in 'dc9', only in dc1; correct one or the other",
+            "FILE: [cluster] replicas: no member is in 'dc9', only in dc1; correct this or the members' dc",
         ),
         (
             "[cluster]\njoin = ['tcp://a:1']\ninitial_members = []",
-            "FILE: [cluster] join: a node that joins learns of the members; leave initial_members out",
+            "FILE: [cluster] join: a joining node gets the members from the cluster; remove initial_members",
         ),
         (
             "[storage]\nengine = 'disk'",
@@ -189,22 +189,22 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
         ("[keyspaces.a]\nmode = 'ca'", "FILE: [keyspaces.a] mode: no mode 'ca' is installed; choose one of: ap, cp"),
         (
             "[keyspaces.a]\nw = 4",
-            "FILE: [keyspaces.a] w: 4 of N = 3 replicas cannot answer; take 1 to 3, or raise [cluster] replicas",
+            "FILE: [keyspaces.a] w: a quorum of 4 exceeds N = 3; use 1 to 3, or raise [cluster] replicas",
         ),
-        ("[keyspaces.'a b']\nr = 1", "FILE: [keyspaces.a b]: 'a b' is no name; use 1 to 64 of A-Z a-z 0-9 _ . -"),
+        ("[keyspaces.'a b']\nr = 1", "FILE: [keyspaces.a b]: 'a b' is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"),
         (
             "[durability]\nsync = 'never'",
             "FILE: [durability] sync: 'never' is wrong: it should be 'batch', 'interval' or 'none'",
         ),
-        ("[listen]\npeer = 'localhost:1'", "FILE: [listen] peer: 'localhost:1' is no address; write tcp://host:port"),
+        ("[listen]\npeer = 'localhost:1'", "FILE: [listen] peer: 'localhost:1' is not a valid address; write tcp://host:port"),
         (
             "[listen]\npeer = 'tcp://h:70000'",
-            "FILE: [listen] peer: 'tcp://h:70000' is no address; write tcp://host:port",
+            "FILE: [listen] peer: 'tcp://h:70000' is not a valid address; write tcp://host:port",
         ),
-        ("[listen]\nhttp = 'tcp://h:70'", "FILE: [listen] http: 'tcp://h:70' is no address; write host:port"),
+        ("[listen]\nhttp = 'tcp://h:70'", "FILE: [listen] http: 'tcp://h:70' is not a valid address; write host:port"),
         (
             "[listen]\npeer = 'tcp://127.0.0.1:7400'",
-            "FILE: [listen] peer: 'tcp://127.0.0.1:7400' is client's too; give each its port",
+            "FILE: [listen] peer: 'tcp://127.0.0.1:7400' is also used for client; use a different port for each",
         ),
         ("[node2]\n[cluster]\nname = 3", "FILE: [node2]: unknown section node2; did you mean node? (and 1 more)"),
     ],
@@ -229,11 +229,11 @@ def test_invalid_toml_is_reported_with_its_position(tmp_path: Path) -> None:
         (
             "KVBUS_CLUSTER__PARTITIONS",
             "48",
-            "partitions = 48: take a power of two from 1 to 65536, such as 64",
+            "partitions = 48: use a power of two from 1 to 65536, such as 64",
         ),
         ("KVBUS_KEYSPACES__DEFAULT__MODE", "ca", "no mode 'ca' is installed; choose one of: ap, cp"),
         ("KVBUS_NODE__NAME__X", "1", "name is not a table"),
-        ("KVBUS_LISTEN__CLIENT", "7400", "'7400' is no address; write tcp://host:port"),
+        ("KVBUS_LISTEN__CLIENT", "7400", "'7400' is not a valid address; write tcp://host:port"),
     ],
 )
 def test_a_wrong_variable_is_named(tmp_path: Path, variable: str, value: str, problem: str) -> None:
@@ -252,7 +252,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 def test_plaintext_beyond_loopback_needs_the_insecure_flag(tmp_path: Path) -> None:
     text = MINIMAL + '[listen]\nclient = "tcp://0.0.0.0:7400"\n'
-    assert "say [security] insecure = true" in refusal(tmp_path, text)
+    assert "set [security] insecure = true" in refusal(tmp_path, text)
     assert load(tmp_path, text + "[security]\ninsecure = true\n").insecure
 
 
@@ -269,7 +269,7 @@ def test_the_node_must_be_among_the_members(tmp_path: Path) -> None:
 @pytest.mark.parametrize("twice", ["n1", "tcp://a:1", "tcp://a:2"])
 def test_duplicate_member_name_or_address_is_rejected(tmp_path: Path, twice: str) -> None:
     other = {"n1": '"n3"', "tcp://a:1": '"tcp://c:1"', "tcp://a:2": '"tcp://c:2"'}[twice]
-    assert f"{twice!r} stands there twice" in refusal(tmp_path, THREE.replace(other, f'"{twice}"'))
+    assert f"{twice!r} appears twice" in refusal(tmp_path, THREE.replace(other, f'"{twice}"'))
 
 
 def test_node_and_its_member_entry_must_have_the_same_data_centre(tmp_path: Path) -> None:
@@ -306,7 +306,7 @@ def test_cluster_wide_difference_changes_the_agreement(tmp_path: Path, before: s
 def test_cp_keyspace_rejects_quorum_and_conflict_settings(tmp_path: Path, setting: str) -> None:
     text = MINIMAL + f'[keyspaces.a]\nmode = "cp"\n{setting}\n'
     key = setting.partition(" ")[0]
-    assert refusal(tmp_path, text).startswith(f"FILE: [keyspaces.a] {key}: a majority answers each read and write")
+    assert refusal(tmp_path, text).startswith(f"FILE: [keyspaces.a] {key}: mode cp always uses a majority quorum")
     load(tmp_path, text.replace('"cp"', '"ap"'))
 
 

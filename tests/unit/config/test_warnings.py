@@ -54,7 +54,7 @@ def test_mismatched_listen_address_warning_names_both_addresses(tmp_path: Path, 
 def test_wildcard_member_address_causes_a_warning(tmp_path: Path) -> None:
     everywhere = config(tmp_path).members[1]
     found = replace(config(tmp_path), members=(config(tmp_path).members[0], replace(everywhere, peer="tcp://*:7411")))
-    (warning,) = [warning for warning in config_warnings(found) if "listen;" in warning]
+    (warning,) = [warning for warning in config_warnings(found) if "wildcard" in warning]
     assert "tcp://*:7411" in warning
 
 
@@ -62,8 +62,8 @@ def test_replication_factor_above_the_member_count_is_capped_with_a_warning(tmp_
     found = config(tmp_path, cluster="replicas = 5")
     assert found.keyspaces["default"].n == 3
     (warning,) = config_warnings(found)
-    assert "5 copies" in warning
-    assert "members for 3" in warning
+    assert "5 replicas" in warning
+    assert "can hold only 3" in warning
 
 
 def test_single_node_with_defaults_causes_no_warning(tmp_path: Path) -> None:
@@ -96,4 +96,4 @@ def test_data_centre_without_replicas_causes_a_warning(tmp_path: Path) -> None:
     plain = config(tmp_path, members=3)
     members = tuple(replace(member, dc=dc) for member, dc in zip(plain.members, ("east", "east", "west"), strict=True))
     (warning,) = config_warnings(replace(plain, members=members, replicas={"east": 2}))
-    assert warning.startswith("[cluster] replicas names no copies for west")
+    assert warning.startswith("[cluster] replicas has no entry for west")

@@ -60,7 +60,7 @@ def test_each_partition_is_its_own_group_if_raft_groups_is_unset() -> None:
 
 @pytest.mark.parametrize("groups", ["0", "-8", "12"])
 def test_group_count_must_be_a_power_of_two(tmp_path: Path, groups: str) -> None:
-    with pytest.raises(ConfigError, match=r"\[cluster\] raft_groups: .* take a power of two, such as 8"):
+    with pytest.raises(ConfigError, match=r"\[cluster\] raft_groups: .* use a power of two, such as 8"):
         config(tmp_path, f"raft_groups = {groups}")
 
 

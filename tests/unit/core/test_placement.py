@@ -258,10 +258,10 @@ def test_table_depends_on_nothing_but_its_arguments() -> None:
     ("members", "partitions", "replicas", "fix"),
     [
         ([PlacedNode(name="a"), PlacedNode(name="a")], 64, 3, "give each node a name of its own"),
-        ([PlacedNode(name="a", weight=0.0)], 64, 3, "take a positive number"),
-        ([PlacedNode(name="a", weight=float("nan"))], 64, 3, "take a positive number"),
-        ([PlacedNode(name="a")], 48, 3, "take a power of two"),
-        ([PlacedNode(name="a")], 64, 0, "take at least 1"),
+        ([PlacedNode(name="a", weight=0.0)], 64, 3, "use a positive number"),
+        ([PlacedNode(name="a", weight=float("nan"))], 64, 3, "use a positive number"),
+        ([PlacedNode(name="a")], 48, 3, "use a power of two"),
+        ([PlacedNode(name="a")], 64, 0, "use at least 1"),
         ([PlacedNode(name="a")], 64, {"dc2": 3}, "name a data centre in replicas that has members"),
     ],
 )

@@ -37,7 +37,7 @@ def test_shift_leaves_exactly_the_partition_number_bits() -> None:
 
 @pytest.mark.parametrize("partitions", [-64, 0, 3, 63, 96, 131_072])
 def test_partition_count_must_be_a_power_of_two_and_the_error_names_the_fix(partitions: int) -> None:
-    with pytest.raises(ValueError, match="take a power of two from 1 to 65536"):
+    with pytest.raises(ValueError, match="use a power of two from 1 to 65536"):
         partition_shift(partitions)
 
 

@@ -141,12 +141,12 @@ def test_invalid_change_is_rejected_with_the_fix() -> None:
     document = first(3)
     with pytest.raises(BadRequest, match=r"no member is called 'n9'; there are: n1, n2, n3"):
         leaving(document, "n9")
-    with pytest.raises(BadRequest, match=r"there would be 2 copies of each key instead of 3; add a node first"):
+    with pytest.raises(BadRequest, match=r"each key would have 2 replicas instead of 3; add a node first"):
         leaving(document, "n1")
     with pytest.raises(BadRequest, match=r"no member is called"):
         weighed(document, "n9", 2.0)
     alone = first(1)
-    with pytest.raises(BadRequest, match=r"n1 has the only copy of some keys"):
+    with pytest.raises(BadRequest, match=r"n1 has the only replica of some keys"):
         lost(alone, "n1")
     with pytest.raises(BadRequest, match=r"it is the only member"):
         leaving(alone, "n1")

@@ -40,7 +40,7 @@ def test_document_round_trips_after_joins_and_departures() -> None:
 
 def test_a_corrupt_document_is_rejected_and_a_later_format_says_to_upgrade() -> None:
     data = known(3).encode()
-    with pytest.raises(ValueError, match="the check fails"):
+    with pytest.raises(ValueError, match="checksum does not match"):
         decode_document(data.replace(b'"n1"', b'"n7"', 1))
     with pytest.raises(ValueError, match="format 3; upgrade kvbus"):
         decode_document(json.dumps({**json.loads(data), "format": 3}).encode())
@@ -90,7 +90,7 @@ def test_a_corrupt_file_is_rejected_and_names_the_fix() -> None:
     disk = MemoryDisk()
     TopologyFile(disk, "data").save(Kept(document=known(3), voter="v0"))
     disk.replace("topology.json", disk.read("topology.json").replace(b'"n1"', b'"n7"', 1))
-    with pytest.raises(CorruptionError, match="put back a copy of another node's"):
+    with pytest.raises(CorruptionError, match="copy the file from another node"):
         TopologyFile(disk, "data").read()
 
 

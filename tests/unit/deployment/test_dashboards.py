@@ -29,7 +29,7 @@ def test_dashboards_match_their_generator() -> None:
 def test_states_are_shown_by_their_names() -> None:
     boards = [json.loads(text) for text in dashboards.files().values()]
     panels = [panel for board in boards for panel in board["panels"] if panel["type"] == "state-timeline"]
-    assert [panel["title"] for panel in panels] == ["Members", "Filling"]
+    assert [panel["title"] for panel in panels] == ["Members", "Rebuilding"]
     for panel in panels:
         look = panel["fieldConfig"]["defaults"]
         # Grafana merges equal states by threshold, and then shows "< 1" for "up".

@@ -161,7 +161,7 @@ def test_other_faults_leave_the_link_up(kind: str) -> None:
         ("partition", {}, "either sides"), ("partition", {"sides": "n1", "ways": [["n1", "n2"]]}, "either sides"),
         ("partition", {"sides": 5}, "must be text"), ("partition", {"sides": "x" * 5000}, "4096"),
         ("partition", {"sides": "n1 | n9"}, "there are: n1, n2, n3"),
-        ("partition", {"sides": "n1,n2,n3"}, "parts nobody"),
+        ("partition", {"sides": "n1,n2,n3"}, "does not separate"),
         ("partition", {"ways": []}, "array of pairs"), ("partition", {"ways": "n1"}, "array of pairs"),
         ("partition", {"ways": ["n1"]}, "pair of two nodes"),
         ("partition", {"ways": [["n1", "n1"]]}, "pair of two nodes"),
@@ -176,7 +176,7 @@ def test_other_faults_leave_the_link_up(kind: str) -> None:
         ("fault", {"sides": "n1", "kind": "drop", "chance": 0}, "chance must be a number above 0"),
         ("fault", {"sides": "n1", "kind": "delay", "ms": 1.5}, "ms must be an unsigned integer"),
         ("fault", {"sides": "n1", "kind": "delay"}, "delay needs ms"),
-        ("fault", {"sides": "n1", "kind": "clog", "ms": 5}, "clog has no ms"),
+        ("fault", {"sides": "n1", "kind": "clog", "ms": 5}, "clog takes no ms"),
         ("fault", {"sides": "n1", "kind": "clog", "at": "both"}, '"sender" or "receiver"'),
     ],
 )  # fmt: skip

@@ -43,20 +43,20 @@ def test_secret_files_are_readable_only_by_their_owner(keys: Path) -> None:
     modes = {path.name: path.stat().st_mode & 0o777 for path in keys.iterdir()}
     assert modes == {"admin.key": 0o600, "shop.key": 0o600, "cluster.key": 0o600, "clients.toml": 0o644}
     (keys / "shop.key").chmod(0o640)
-    with pytest.raises(ConfigError, match="can be read by others; keep it to yourself: chmod 600"):
+    with pytest.raises(ConfigError, match="can be read by others; restrict it with: chmod 600"):
         client_key(keys / "shop.key")
 
 
 def test_duplicates_and_invalid_names_are_rejected_without_changes(keys: Path) -> None:
     before = {path: path.read_bytes() for path in keys.iterdir()}
-    with pytest.raises(ConfigError, match="is there already"):
+    with pytest.raises(ConfigError, match="already exists"):
         make_cluster(keys)
-    with pytest.raises(ConfigError, match="has a client shop already; --replace"):
+    with pytest.raises(ConfigError, match="already has a client shop; --replace"):
         add_client(keys, "shop", "read", [])
     for name in ("cluster", "a b", "a.b", "../x", ""):
-        with pytest.raises(ConfigError, match="is no client's name"):
+        with pytest.raises(ConfigError, match="is not a valid client name"):
             add_client(keys, name, "read", [])
-    with pytest.raises(ConfigError, match="is no keyspace's name"):
+    with pytest.raises(ConfigError, match="is not a valid keyspace name"):
         add_client(keys, "web", "read", ['a"b'])
     assert {path: path.read_bytes() for path in keys.iterdir()} == before
 
@@ -65,7 +65,7 @@ def test_existing_admin_key_is_not_overwritten(keys: Path) -> None:
     for name in ("cluster.key", "clients.toml"):
         (keys / name).unlink()
     before = (keys / "admin.key").read_bytes()
-    with pytest.raises(ConfigError, match=r"admin\.key is there already"):
+    with pytest.raises(ConfigError, match=r"admin\.key already exists"):
         make_cluster(keys)
     assert (keys / "admin.key").read_bytes() == before
 
@@ -77,7 +77,7 @@ def test_another_clusters_key_files_are_not_modified(keys: Path, tmp_path: Path)
     before = theirs.read_bytes()
     make_cluster(ours)
     replace_cluster_key(ours)
-    with pytest.raises(ConfigError, match=r"shop\.key is there already"):
+    with pytest.raises(ConfigError, match=r"shop\.key already exists"):
         add_client(ours, "shop", "write", [])
     assert theirs.read_bytes() == before
 
@@ -165,11 +165,11 @@ def test_windows_encodings_and_line_endings_are_read(keys: Path, encoding: str) 
         ('[shop]\nrole = "read"\n', r"\[shop\] key must be a key of 40 characters"),
         ('[shop]\nkey = "short"\nrole = "read"\n', r"\[shop\] key must be a key of 40 characters"),
         ('[shop]\nkey = []\nrole = "read"\n', r"\[shop\] key must be a key of 40 characters"),
-        ('[shop]\nkey = "KEY"\nrole = "read"\nkeyspace = "cart"\n', r"\[shop\] keyspace is unknown; known here: key"),
+        ('[shop]\nkey = "KEY"\nrole = "read"\nkeyspace = "cart"\n', r"\[shop\] keyspace is unknown; valid fields: key"),
         ('[shop]\nkey = "KEY"\nrole = "read"\nkeyspaces = "cart"\n', "must be a list of names"),
         ('[shop]\nkey = "KEY"\nrole = "admin"\nkeyspaces = ["cart"]\n', "an admin may use all"),
         ('[shop]\nkey = "KEY"\nrole = "read"\n[web]\nkey = "KEY"\nrole = "read"\n', "have the same key"),
-        ('key = "KEY"\n', "key stands outside of a table"),
+        ('key = "KEY"\n', "key is outside a table"),
         ("[shop\n", "cannot be read"),
     ],
 )
@@ -180,12 +180,12 @@ def test_invalid_client_list_is_rejected_with_the_fix(keys: Path, text: str, tol
 
 
 def test_wrong_missing_or_invalid_key_file_is_reported(keys: Path) -> None:
-    with pytest.raises(ConfigError, match="is no client's key file"):
+    with pytest.raises(ConfigError, match="is not a client's credentials file"):
         client_key(keys / "cluster.key")
     with pytest.raises(ConfigError, match="there is no file"):
         client_key(keys / "web.key")
     (keys / "cluster.key").write_text(f'secret = "{"~" * 40}"\n')
-    with pytest.raises(ConfigError, match="secret is no key"):
+    with pytest.raises(ConfigError, match="secret is not a valid key"):
         cluster_keys(keys)
 
 
@@ -195,7 +195,7 @@ def test_unreadable_key_file_error_names_the_uid(keys: Path) -> None:
     if is_root:
         os.seteuid(65534)
     try:
-        with pytest.raises(ConfigError, match=r"cluster\.key cannot be read by the user that this runs as \(uid \d+\)"):
+        with pytest.raises(ConfigError, match=r"cluster\.key cannot be read by the current user \(uid \d+\)"):
             cluster_keys(keys)
     finally:
         if is_root:

@@ -279,7 +279,7 @@ def test_writes_are_rejected_while_unflushed_data_fill_the_memory(monkeypatch: p
             engine.commit()
             rests.append(engine.rest_seconds)
 
-    with pytest.raises(ReadOnly, match="too much waits to be flushed"):
+    with pytest.raises(ReadOnly, match="too much data is waiting to be flushed"):
         write_on()
     assert rests == sorted(rests)
     assert max(rests) == 0.5

@@ -86,7 +86,7 @@ def test_an_engine_stops_when_the_end_of_its_manifest_is_unknown(monkeypatch: py
 
     with monkeypatch.context() as patch:
         patch.setattr(Manifest, "append", written_and_not_synced)
-        patch.setattr(Manifest, "cut_back", not_cut)
+        patch.setattr(Manifest, "truncate", not_cut)
         with pytest.raises(OSError, match="the end of the manifest is unknown") as caught:
             drain(worker)
     assert caught.value.errno == EIO
@@ -187,12 +187,12 @@ def test_write_error_reports_the_current_cause() -> None:
     log = CommitLog(disk, OPTIONS, recover_log(disk, 1, lambda record, segment: None), clock=clock, on_sync=None)
     full = OSError(ENOSPC, "No space left on device")
     log.stall(True)
-    assert "waits to be flushed" in str(log.refusal())
+    assert "waiting to be flushed" in str(log.refusal())
     log.survive(full)
     assert "full" in str(log.refusal())
     clock.now_s += 5
     log.commit()
-    assert "waits to be flushed" in str(log.refusal())
+    assert "waiting to be flushed" in str(log.refusal())
     assert log.read_only
     log.stall(False)
     assert not log.read_only

@@ -313,7 +313,7 @@ def test_nonblank_file_is_not_reused_as_a_segment() -> None:
     engine, _ = opened(disk, OPTIONS)
     disk.create("log-00000001").append(b"what is this")
     engine.apply([b"a"], [b"a"])
-    with pytest.raises(FileExistsError, match="no blank file"):
+    with pytest.raises(FileExistsError, match="is not blank"):
         engine.commit()
     assert bytes(disk.files["log-00000001"].data) == b"what is this"
 

@@ -201,7 +201,7 @@ def test_leftover_of_the_same_number_is_overwritten(caplog: pytest.LogCaptureFix
     torn = disk.create(manifest_name(2))
     torn.append(encode_header(2)[:10])
     assert read_manifest(disk)[0] == 1
-    assert caplog.messages == ["manifest-00000001 counts; the process ended while it wrote manifest-00000002"]
+    assert caplog.messages == ["using manifest-00000001; the process exited while writing manifest-00000002"]
     start_manifest(disk, 2, Edit(base=5, flushed_lsn=9))
     assert disk.list() == [manifest_name(2)]
     assert apply_all(read_manifest(disk)[1]).base == 5

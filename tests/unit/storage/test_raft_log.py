@@ -80,7 +80,7 @@ def test_gap_and_rewrite_of_applied_entries_are_rejected(opened: Open) -> None:
     log.append(1, 1, [1, 1], [b"a", b"b"])
     log.apply(1, 1, [b"k"], [b"a"])
     for first in (0, 1, 4):
-        with pytest.raises(IndexError, match="takes entries from 2 to 3 on"):
+        with pytest.raises(IndexError, match="can append at indexes 2 to 3"):
             log.append(1, first, [1], [b"z"])
     with pytest.raises(IndexError, match="has applied up to 1"):
         log.apply(1, 1, [], [])

@@ -59,13 +59,13 @@ def test_valid_table_passes_verification() -> None:
 @pytest.mark.parametrize(
     ("data", "what"),
     [
-        (table([KEYS[:3], KEYS[3:]], filtered=KEYS[:1]), "the filter denies"),
+        (table([KEYS[:3], KEYS[3:]], filtered=KEYS[:1]), "the filter omits"),
         (table([KEYS], entries=5), "the footer says 5 entries with 0 removals, the blocks have 6 with 0"),
         (table([KEYS], removals=1), "the footer says 6 entries with 1 removals, the blocks have 6 with 0"),
         (table([[KEYS[0], KEYS[2], KEYS[1], KEYS[3]]]), "block 0: the keys do not ascend at 00000001/2/b"),
-        (table([KEYS[:3], KEYS[2:]]), "block 1: it holds keys that the index does not look for there"),
+        (table([KEYS[:3], KEYS[2:]]), "block 1: it holds keys outside its range in the index"),
         (table([KEYS[3:], KEYS[:3]]), "the index's separators do not ascend"),
-        (table([KEYS], separators=[KEYS[4]]), "block 0: it holds keys that the index does not look for there"),
+        (table([KEYS], separators=[KEYS[4]]), "block 0: it holds keys outside its range in the index"),
         (table([KEYS], ends=(KEYS[1], KEYS[5])), "block 0: its first key is not the one in the index"),
         (table([KEYS], ends=(KEYS[0], KEYS[4])), "block 0: its last key is not the one in the index"),
         (table([KEYS], last_size=1), "the filter begins at"),
@@ -85,4 +85,4 @@ def test_malformed_block_is_reported() -> None:
     good = encode_stored(encode_block(KEYS, [b"r"] * len(KEYS)), "none")
     nonsense = encode_stored(b"\xff" * (len(good) - len(encode_stored(b"", "none"))), "none")
     (what,) = damage(table([KEYS]).replace(good, nonsense))
-    assert what.startswith("block 0 passes its check and is no block all the same")
+    assert what.startswith("block 0 has a valid checksum but is malformed")

@@ -179,11 +179,11 @@ def test_missing_segment_is_reported_at_its_expected_position() -> None:
     files = Files({"log-00000001": first, "log-00000002": second, "log-00000003": third})
     assert files.damage() == {}
     assert files.without("log-00000002").damage() == {
-        "log-00000002": [(None, "the file is missing: the log goes on after it")]
+        "log-00000002": [(None, "the file is missing: the log continues after it")]
     }
     # Earlier segments count as missing only if a file records that the log begins with them.
     assert files.without("log-00000001").damage() == {
-        "log-00000001": [(None, "the file is missing: the log goes on after it")]
+        "log-00000001": [(None, "the file is missing: the log continues after it")]
     }
     based = files.without("log-00000001").with_file("log-base", encode_base(2))
     assert based.damage() == {}
@@ -277,7 +277,7 @@ def test_without_a_valid_manifest_the_other_files_are_checked_individually() -> 
     states = files.states()
     assert (states[MANIFEST], states["table-00000005"], states["table-00000006"]) == ("damaged", "damaged", "ok")
     assert states[LOG] == "ok"
-    assert files.damage()[MANIFEST] == [(49, "the record fails its check, and a whole one follows at byte 170")]
+    assert files.damage()[MANIFEST] == [(49, "the record fails its check, and a valid one follows at byte 170")]
 
 
 def test_inconsistent_edits_are_corruption() -> None:
@@ -378,5 +378,5 @@ def test_missing_manifest_is_reported_and_the_log_is_checked_as_is() -> None:
     files = stored_files()
     left = Files({name: data for name, data in files.contents.items() if name != MANIFEST})
     assert left.damage() == {
-        "manifest": [(None, "the file is missing: there are tables, and nothing says which of them count")]
+        "manifest": [(None, "the file is missing: there are tables, but no record of which are live")]
     }

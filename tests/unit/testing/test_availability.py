@@ -74,7 +74,7 @@ def test_missing_and_late_replies_are_not_rejections() -> None:
 
 def test_one_success_fails_the_rejection_check_and_is_reported() -> None:
     verdict = refusal(History((told(0, "failed"), told(1, "ok"))), deadline_s=1)
-    assert verdict.reason == "of 2 operations that should be refused within 1 s 1 answered and 0 not told in time"
+    assert verdict.reason == "of 2 operations that should be refused within 1 s, 1 succeeded and 0 got no reply in time"
     assert verdict.details == ('key "k": client 1 delete at n1: ok, 1 to 1.5 s',)
 
 

@@ -17,7 +17,7 @@ def test_diverged_nodes_are_reported_with_their_extra_values() -> None:
     assert verdict.ok is False
     assert verdict.reason == (
         '1 of 1 keys differ between nodes: key "s": n1 has "x", "y"; n2 has nothing; n3 has "y", '
-        "beside 1 value that all have"
+        "in addition to 1 shared value"
     )
 
 
@@ -63,7 +63,7 @@ def test_only_diverged_keys_are_reported() -> None:
 def test_equal_digests_have_converged() -> None:
     verdict = digests_converged({"n1": {0: 7, 1: 8}, "n2": {0: 7, 2: 9}, "n3": {1: 8, 2: 9}})
     assert verdict.ok is True
-    assert verdict.reason == "all holders agree on 3 partitions"
+    assert verdict.reason == "all replicas agree on 3 partitions"
 
 
 def test_differing_digests_are_reported_by_partition_and_node() -> None:

@@ -20,9 +20,9 @@ from kvbus.testing import Kind, Operation, Recorder
         ({"op": "put", "value": "a", "element": "x"}, "a put has no element; leave it out"),
         ({"op": "delete", "final": True}, "a delete has no final"),
         ({"op": "cas", "expected": -1}, "expected must be a revision, or 0 for a key that must not exist, not -1"),
-        ({"op": "get", "outcome": "ok"}, "an operation that is ok needs its end; without an answer the outcome is unk"),
-        ({"op": "get", "outcome": "ok", "end": 2.0}, "a get that is ok needs found; [] is nothing"),
-        ({"op": "get", "found": ("a",), "end": 2.0}, "a get that is unknown found nothing; leave found out or say ok"),
+        ({"op": "get", "outcome": "ok"}, "an operation with outcome ok needs end; without a reply, the outcome is unk"),
+        ({"op": "get", "outcome": "ok", "end": 2.0}, "a get that is ok needs found; use [] for an empty result"),
+        ({"op": "get", "found": ("a",), "end": 2.0}, "a get with outcome unknown cannot have found; omit found"),
         ({"op": "get", "end": 0.5}, "end (0.5) must be a time in seconds and not before start (1.0)"),
         ({"op": "get", "end": float("nan")}, "end (nan) must be a time"),
         ({"op": "get", "start": float("inf")}, "start must be a time in seconds, not inf"),
@@ -99,7 +99,7 @@ def test_a_second_answer_is_refused_and_changes_nothing() -> None:
     recorder = Recorder()
     call = recorder.begin(1.0, 1, "put", "k", value="a")
     recorder.end(call, 2.0, "unknown", error="timeout")
-    with pytest.raises(HistoryError, match="operation 0 is not under way; end each operation once"):
+    with pytest.raises(HistoryError, match="operation 0 is not in flight; end each operation once"):
         recorder.end(call, 3.0, "ok")
     assert recorder.history().operations[0].error == "timeout"
 

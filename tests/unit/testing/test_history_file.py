@@ -60,7 +60,7 @@ def test_integer_may_be_written_as_a_float() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("nonsense", "line 3: not JSON (Expecting value: line 1 column 1 (char 0)); write one object a line"),
+        ("nonsense", "line 3: not JSON (Expecting value: line 1 column 1 (char 0)); write one object per line"),
         ("[" * 100_000, "line 3: not JSON"),
         ("7", "line 3: an operation is an object, as in {"),
         ('{"client": 1, "op": "get", "start": 0}', "line 3: key is missing; an operation is at least {"),
@@ -72,9 +72,9 @@ def test_integer_may_be_written_as_a_float() -> None:
         ),
         (
             '{"client": 1, "op": "get", "key": "k", "start": 0, "found": "a"}',
-            'line 3: found must be a list of texts, not "a"',
+            'line 3: found must be a list of strings, not "a"',
         ),
-        ('{"client": 1, "op": "get", "key": "k", "start": 0, "found": [1]}', "found must be a list of texts, not [1]"),
+        ('{"client": 1, "op": "get", "key": "k", "start": 0, "found": [1]}', "found must be a list of strings, not [1]"),
         (
             '{"client": 1, "op": "get", "key": "k", "start": 0, "final": 1}',
             "line 3: final must be true or false, not 1",
@@ -107,17 +107,17 @@ def test_a_history_begins_with_its_header(text: str) -> None:
 
 
 def test_newer_history_version_is_rejected() -> None:
-    with pytest.raises(HistoryError, match="it is of version 2, and this kvbus reads version 1; use a newer kvbus"):
+    with pytest.raises(HistoryError, match="the file has version 2, but this kvbus reads version 1; use a newer kvbus"):
         parsed_history('{"kvbus_history": 2}')
 
 
 def test_duplicate_field_is_rejected() -> None:
-    with pytest.raises(HistoryError, match="line 2: 'key' stands there twice"):
+    with pytest.raises(HistoryError, match="line 2: 'key' appears twice"):
         parsed_history(f'{HEADER}\n{{"client": 1, "op": "get", "key": "a", "key": "b", "start": 0}}')
 
 
 def test_invalid_utf8_is_reported_with_its_offset() -> None:
-    with pytest.raises(HistoryError, match="byte 21 is no UTF-8; write the history as UTF-8"):
+    with pytest.raises(HistoryError, match="byte 21 is not valid UTF-8; write the history as UTF-8"):
         parsed_history(HEADER.encode() + b"\n\xff")
 
 

@@ -97,7 +97,7 @@ def test_exhausted_budget_is_undecided_and_does_not_pass() -> None:
     assert verdict.ok is None
     assert not verdict.passed
     assert verdict.reason == (
-        'undecided after 20 states for "k"; give it a larger budget, or record fewer unknown outcomes a key'
+        'undecided after 20 states for "k"; give it a larger budget, or record fewer unknown outcomes per key'
     )
     assert verdict.counters["visited"] == 20
 
@@ -120,7 +120,7 @@ def test_violation_not_located_within_the_budget_is_reported_by_time() -> None:
     late = Operation(client=31, op="get", key="k", start=99, end=99.5, outcome="ok", found=("never written",))
     verdict = linearizability(History((*calm, *hard, late)), budget=6)
     assert verdict.ok is False
-    assert "not any more at" in verdict.reason
+    assert "but no longer at" in verdict.reason
     assert verdict.reason.endswith("answers does not fit")
 
 
@@ -140,7 +140,7 @@ def test_violation_is_explained_with_the_longest_legal_prefix() -> None:
     assert verdict.reason == ('key "k": linearizable until 3 s; does not fit: client 2 get found "a", 3.5 to 4.25 s')
     assert verdict.details == (
         'written by client 1 put "a": ok, 0 to 1 s',
-        "a legal order of what was answered before:",
+        "a legal order of the earlier operations:",
         '  client 1 put "a": ok, 0 to 1 s',
         '  client 1 put "b": ok, 2 to 3 s',
     )

@@ -103,7 +103,7 @@ def test_violation_is_reported_with_its_elements(text: str, reason: str) -> None
 def test_no_final_read_is_undecided() -> None:
     verdict = lost_writes(set_history("1 add x 0 1\n 2 read x 2 3\n 9 !read* 5 6"))
     assert verdict.ok is None
-    assert verdict.reason == 'there is no final read of "s"; read when all is repaired and mark the read final'
+    assert verdict.reason == 'there is no final read of "s"; read after recovery and mark the read final'
 
 
 def test_set_without_a_final_read_is_undecided_even_if_others_pass() -> None:
@@ -115,7 +115,7 @@ def test_set_without_a_final_read_is_undecided_even_if_others_pass() -> None:
 def test_only_acknowledged_removes_of_observed_elements_are_counted() -> None:
     adds = "1 add x 0 1\n 1 add y 0 1\n 1 add z 0 1\n"
     verdict = lost_writes(set_history(f"{adds} 1 remove x 2 3\n 1 remove y 2 3?\n 2 remove z 2 3\n 9 read* y,z 5 6"))
-    assert verdict.reason == "3 acknowledged elements, 1 removal: 1 final read as promised"
+    assert verdict.reason == "3 acknowledged elements, 1 removal: no anomalies in 1 final read"
     assert verdict.counters["removed"] == 1
 
 

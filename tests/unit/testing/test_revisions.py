@@ -56,7 +56,7 @@ WRONG = {
         """
   1 get a@5      [--]
   2 put b@5           [--]""",
-        "revision 5 was written after it was there",
+        "revision 5 was written although it already existed",
     ),
     "two concurrent writes have one": (
         """

@@ -73,5 +73,5 @@ def test_newer_version_is_rejected_with_a_version_error() -> None:
     ids=["its sender is no member", "its sender has no heartbeat", "it suspects no member", "it suspects its sender"],
 )
 def test_invalid_digest_is_rejected(digest: Digest) -> None:
-    with pytest.raises(PeerProtocolError, match="is not there"):
+    with pytest.raises(PeerProtocolError, match="unknown member"):
         CODEC.decode(CODEC.encode(digest))

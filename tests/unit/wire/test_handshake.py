@@ -145,7 +145,7 @@ def test_departed_member_is_fenced_and_notified_regardless_of_its_topology() -> 
     refused = shake.judge(PEER)
     assert refused is not None
     assert (refused.fences, refused.has_left) == (True, True)
-    assert "join anew with an empty data directory" in refused.reason
+    assert "join again with an empty data directory" in refused.reason
 
 
 def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> None:
@@ -155,7 +155,7 @@ def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> No
     refused = shake.judge(newcomer)
     assert refused is not None
     assert not refused.fences
-    assert "yet to hear of" in refused.reason
+    assert "has not received yet" in refused.reason
     known.renew(joined(known.state, replace(known.members[0], name="n3"), "v3"))
     shake.renewed()
     assert shake.judge(newcomer) is None
