@@ -8,7 +8,7 @@ from typing import Literal
 from benchmarks.measurement import Op, Scenario, SystemName, Way
 
 _OUTSTANDING = (1, 64, 512)
-_OF_CP: tuple[tuple[Op, int], ...] = (("put", 64), ("put", 512), ("get", 64))
+_CP_WORKLOADS: tuple[tuple[Op, int], ...] = (("put", 64), ("put", 512), ("get", 64))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -54,7 +54,7 @@ def _kvbus_cp(op: Op, outstanding: int, way: Way = "packed") -> Scenario:
     return Scenario("kvbus CP", op, outstanding, way)
 
 
-def _bare_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> Bar:
+def _plain_socket_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> Bar:
     """Return the target that compares a CP keyspace, accessed through plain sockets, with etcd."""
     theirs: Op = "get" if op == "get" else "put"
     return Bar(
@@ -132,12 +132,12 @@ BARS = (
             floor=0.5,
             goal=1,
         )
-        for op, outstanding in _OF_CP
+        for op, outstanding in _CP_WORKLOADS
     ),
-    _bare_cp("put", 64, floor=0.7, goal=1.2),
-    _bare_cp("mput", 64, floor=1.5, goal=2.5),
-    _bare_cp("put", 512, floor=2.5, goal=5),
-    _bare_cp("get", 64, floor=2.5, goal=4),
+    _plain_socket_cp("put", 64, floor=0.7, goal=1.2),
+    _plain_socket_cp("mput", 64, floor=1.5, goal=2.5),
+    _plain_socket_cp("put", 512, floor=2.5, goal=5),
+    _plain_socket_cp("get", 64, floor=2.5, goal=4),
     Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
     Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
     Bar(
@@ -158,7 +158,7 @@ def scenarios() -> list[Scenario]:
     for outstanding in _OUTSTANDING:
         for op in kinds:
             found += [Scenario(system, op, outstanding) for system in systems]
-            if (op, outstanding) in _OF_CP:
+            if (op, outstanding) in _CP_WORKLOADS:
                 found.append(_kvbus_cp(op, outstanding))
             if outstanding > 1:
                 found.append(_kvbus(op, outstanding, "unpacked"))

@@ -75,7 +75,7 @@ class Memory:
     def __init__(self, others: Sequence[int]) -> None:
         self._processes = ["self", *map(str, others)]
         self._stop = Event()
-        self.most = 0
+        self.peak_bytes = 0
         self.parts: list[int] = []
         self._thread = Thread(target=self._sample, daemon=True)
         self._thread.start()
@@ -88,8 +88,8 @@ class Memory:
     def _sample(self) -> None:
         while not self._stop.wait(_SAMPLE_SECONDS):
             parts = [_rss_anon(process) for process in self._processes]
-            if sum(parts) > self.most:
-                self.most, self.parts = sum(parts), parts
+            if sum(parts) > self.peak_bytes:
+                self.peak_bytes, self.parts = sum(parts), parts
 
 
 def _rss_anon(process: str) -> int:
@@ -139,7 +139,7 @@ def _run(folder: Path, keys: int, gets: int, budget_bytes: int) -> int:
     memory.stop()
     shown = " + ".join(f"{part // _MIB}" for part in memory.parts)
     print(f"peak RssAnon, this process + worker: {shown} MiB")
-    bounds.check("RssAnon, MiB", memory.most / _MIB, (budget_bytes + _BEYOND_BUDGET_BYTES) / _MIB)
+    bounds.check("RssAnon, MiB", memory.peak_bytes / _MIB, (budget_bytes + _BEYOND_BUDGET_BYTES) / _MIB)
     store.close()
     begun = monotonic()
     again = EngineStore(folder, workload, memory_bytes=budget_bytes)

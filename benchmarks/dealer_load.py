@@ -18,15 +18,15 @@ from typing import Any
 import cbor2
 import zmq
 
-from benchmarks.load_lines import Request, converse, number
+from benchmarks.load_lines import Request, number, serve_requests
 from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
 
 BATCH_KEYS = 16
 """The number of keys in each ``mput``."""
 _KEYS = [b"deal-%012d" % index for index in range(KEYS)]
 _VALUE = b"v" * VALUE_BYTES
-_FILLED_AT_ONCE = 500
-_SILENCE_MS = 10_000
+_FILL_BATCH_KEYS = 500
+_TIMEOUT_MS = 10_000
 
 
 class DealerLoad:
@@ -52,10 +52,10 @@ class DealerLoad:
         Raises:
             BenchmarkError: A put failed, or a node did not respond.
         """
-        for first in range(0, KEYS, _FILLED_AT_ONCE):
-            self._ask("mput", _KEYS[first : first + _FILLED_AT_ONCE])
-            ready = self._poller.poll(_SILENCE_MS)
-            failures = _failures(self._take(ready[0][0])[0]) if ready else ["a node did not respond"]
+        for first in range(0, KEYS, _FILL_BATCH_KEYS):
+            self._send("mput", _KEYS[first : first + _FILL_BATCH_KEYS])
+            ready = self._poller.poll(_TIMEOUT_MS)
+            failures = _failures(self._receive(ready[0][0])[0]) if ready else ["a node did not respond"]
             if failures:
                 raise BenchmarkError(f"the keys could not be written: {failures[0]}")
 
@@ -67,27 +67,27 @@ class DealerLoad:
         latencies_us: list[float] = []
         errors, last_error = 0, ""
         for _ in range(outstanding // batch):
-            self._ask(op, self._some(batch))
+            self._send(op, self._random_keys(batch))
         while self._sent_at:
-            ready = self._poller.poll(_SILENCE_MS)
+            ready = self._poller.poll(_TIMEOUT_MS)
             if not ready:
                 errors, last_error = errors + len(self._sent_at) * batch, "no reply for ten seconds"
                 self._sent_at.clear()
-            for reply, sent_at in self._waiting(ready):
+            for reply, sent_at in self._pending_replies(ready):
                 now = perf_counter()
                 if failed := _failures(reply):
                     errors, last_error = errors + len(failed), str(failed[0])
                 elif begin <= now < end:
                     latencies_us += [(now - sent_at) * 1e6] * batch
                 if now < end:
-                    self._ask(op, self._some(batch))
+                    self._send(op, self._random_keys(batch))
         return Sample.of(latencies_us, seconds, errors, last_error)
 
-    def _some(self, count: int) -> list[bytes]:
+    def _random_keys(self, count: int) -> list[bytes]:
         first = int(self._random() * (KEYS - count + 1))
         return _KEYS[first : first + count]
 
-    def _ask(self, op: str, keys: list[bytes]) -> None:
+    def _send(self, op: str, keys: list[bytes]) -> None:
         self._ids += 1
         request: dict[str, object] = {"id": self._ids, "op": op}
         if op == "mput":
@@ -99,12 +99,12 @@ class DealerLoad:
         self._sent_at[self._ids] = perf_counter()
         next(self._next_socket).send(cbor2.dumps(request))
 
-    def _waiting(self, ready: list[tuple[Any, int]]) -> Iterator[tuple[dict[str, Any], float]]:
+    def _pending_replies(self, ready: list[tuple[Any, int]]) -> Iterator[tuple[dict[str, Any], float]]:
         for socket, _ in ready:
             while socket.getsockopt(zmq.EVENTS) & zmq.POLLIN:
-                yield self._take(socket)
+                yield self._receive(socket)
 
-    def _take(self, socket: zmq.Socket[bytes]) -> tuple[dict[str, Any], float]:
+    def _receive(self, socket: zmq.Socket[bytes]) -> tuple[dict[str, Any], float]:
         reply: dict[str, Any] = cbor2.loads(socket.recv())
         return reply, self._sent_at.pop(reply["id"])
 
@@ -124,7 +124,7 @@ async def serve(addresses: str) -> None:
             return None
         return load.measure(str(request["op"]), int(number(request, "outstanding")), number(request, "seconds"))
 
-    await converse(answer)
+    await serve_requests(answer)
     context.destroy(0)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.measurement import GRACE_SECONDS, Sample, Scenario, SystemName
-from benchmarks.processes import Children, Conversation, free_ports, module
+from benchmarks.processes import Children, LoadProcess, free_ports, module
 
 
 class Echo:
@@ -13,7 +13,7 @@ class Echo:
 
     def __init__(self, children: Children) -> None:
         self._children = children
-        self._load: Conversation | None = None
+        self._load: LoadProcess | None = None
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
@@ -26,7 +26,7 @@ class Echo:
         server = self._children.spawn("echo", module("benchmarks.echo_server", str(port)))
         self._children.wait_for_port("echo", server, port)
         self._pids = [server.pid]
-        self._load = Conversation(self._children, "echo-load", module("benchmarks.echo_load", str(port)))
+        self._load = LoadProcess(self._children, "echo-load", module("benchmarks.echo_load", str(port)))
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         assert self._load is not None

@@ -10,7 +10,7 @@ from time import perf_counter
 import zmq
 
 from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, converse, number
+from benchmarks.load_lines import Request, number, serve_requests
 from benchmarks.measurement import WARMUP_SECONDS, Sample
 from benchmarks.processes import HOST
 
@@ -72,7 +72,7 @@ async def serve(port: int) -> None:
     async def answer(request: Request) -> Sample:
         return await load.measure(int(number(request, "outstanding")), number(request, "seconds"))
 
-    await converse(answer)
+    await serve_requests(answer)
     loop.remove_reader(dealer.fileno())
     context.destroy(0)
 

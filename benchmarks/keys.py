@@ -17,13 +17,13 @@ from kvbus.local.temporary import TemporaryCluster
 
 _ROUNDS, _SECONDS, _KEYS = 7, 1.5, 10_000
 _VALUE = b"v" * 100
-_OPEN = 64
+_IN_FLIGHT = 64
 
 
 async def _work(client: AsyncClient, op: str, worker: int, until: float) -> int:
     count = 0
     while monotonic() < until:
-        key = b"%d" % ((worker + _OPEN * count) % _KEYS)
+        key = b"%d" % ((worker + _IN_FLIGHT * count) % _KEYS)
         await (client.put(key, _VALUE) if op == "put" else client.get(key))
         count += 1
     return count
@@ -36,7 +36,7 @@ async def _microseconds(cluster: TemporaryCluster, op: str, packing: bool) -> fl
     async with AsyncClient(addresses, packing=packing, key=cluster.key) as client:
         await client.put(b"0", _VALUE)
         before, until = cpu_seconds(pids) or 0.0, monotonic() + _SECONDS
-        count = sum(await asyncio.gather(*[_work(client, op, worker, until) for worker in range(_OPEN)]))
+        count = sum(await asyncio.gather(*[_work(client, op, worker, until) for worker in range(_IN_FLIGHT)]))
         return ((cpu_seconds(pids) or 0.0) - before) / count * 1e6
 
 
@@ -57,7 +57,7 @@ def main() -> None:
         frames = "packed" if packing else "one per frame"
         shown = f"{Spread.of(before).median:.0f} µs, encrypted {Spread.of(after).median:.0f} µs"
         factor = f"{ratio.median:.2f} ({ratio.least:.2f}-{ratio.greatest:.2f})"
-        print(f"{op}, {_OPEN} in flight, {frames}: {shown}, x {factor}")
+        print(f"{op}, {_IN_FLIGHT} in flight, {frames}: {shown}, x {factor}")
 
 
 if __name__ == "__main__":

@@ -6,10 +6,10 @@ import json
 from typing import cast
 
 from benchmarks.measurement import GRACE_SECONDS, Sample, Scenario, SystemName
-from benchmarks.processes import Children, Conversation, free_ports, module, run
+from benchmarks.processes import Children, LoadProcess, free_ports, module, run
 
 _NODES = 3
-_PORTS_A_NODE = 10
+_PORTS_PER_NODE = 10
 _FILL_SECONDS = 120.0
 _COMMAND_SECONDS = 60.0
 
@@ -24,8 +24,8 @@ class Kvbus:
         self._children = children
         self._folder = children.folder / place
         self._engine = engine
-        self._load: Conversation | None = None
-        self._dealers: Conversation | None = None
+        self._load: LoadProcess | None = None
+        self._dealers: LoadProcess | None = None
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
@@ -34,7 +34,7 @@ class Kvbus:
 
     def start(self) -> None:
         """Start three nodes and write every key once."""
-        base = free_ports(_NODES * _PORTS_A_NODE)
+        base = free_ports(_NODES * _PORTS_PER_NODE)
         self._children.cleanup.callback(self._down)
         settings = self._folder.with_suffix(".toml")
         settings.write_text(f'[storage]\nengine = "{self._engine}"\n', encoding="utf-8")
@@ -44,7 +44,7 @@ class Kvbus:
         self._pids = [pid for node in nodes if isinstance(pid := node["pid"], int)]
         addresses = ",".join(str(node["client"]) for node in nodes)
         self._load, self._dealers = (
-            Conversation(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
+            LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
             for name in ("kvbus_load", "dealer_load")
         )
         for load in (self._load, self._dealers):

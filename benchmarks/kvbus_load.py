@@ -15,7 +15,7 @@ from random import Random
 from time import perf_counter
 
 from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, converse, number
+from benchmarks.load_lines import Request, number, serve_requests
 from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, Sample
 from kvbus import AsyncClient
 from kvbus.errors import ClientError
@@ -111,7 +111,7 @@ async def serve(addresses: str) -> None:
             load = loads[way != "unpacked"]
             return await load.measure(str(request["op"]), outstanding, number(request, "seconds"), way == "with ctx")
 
-        await converse(answer)
+        await serve_requests(answer)
 
 
 if __name__ == "__main__":

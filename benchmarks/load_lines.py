@@ -14,7 +14,7 @@ from benchmarks.measurement import Sample
 Request = Mapping[str, object]
 
 
-async def converse(answer: Callable[[Request], Awaitable[Sample | None]]) -> None:
+async def serve_requests(answer: Callable[[Request], Awaitable[Sample | None]]) -> None:
     """Handle requests one at a time until standard input is closed."""
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):

@@ -61,14 +61,14 @@ def cpu_seconds(process_ids: Sequence[int]) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessorTime:
+class CpuTime:
     """The machine's total and stolen CPU time since boot, in clock ticks."""
 
     all: int
     stolen: int
 
     @classmethod
-    def read(cls) -> ProcessorTime:
+    def read(cls) -> CpuTime:
         """Read the kernel's counters. A system without them appears to have no CPU steal."""
         try:
             fields = Path("/proc/stat").read_text(encoding="ascii").split("\n", 1)[0].split()[1:9]
@@ -77,7 +77,7 @@ class ProcessorTime:
         ticks = [int(field) for field in fields]
         return cls(sum(ticks), ticks[7])
 
-    def stolen_percent_since(self, before: ProcessorTime) -> float:
+    def stolen_percent_since(self, before: CpuTime) -> float:
         """Return the CPU steal between two readings, as a percentage of all cores."""
         passed = self.all - before.all
         return 100 * (self.stolen - before.stolen) / passed if passed > 0 else 0.0
@@ -86,7 +86,7 @@ class ProcessorTime:
 def least_disturbed(
     measure: Callable[[], Found],
     *,
-    processor_time: Callable[[], ProcessorTime] = ProcessorTime.read,
+    processor_time: Callable[[], CpuTime] = CpuTime.read,
     most_tries: int = _TRIES,
 ) -> tuple[Found, int]:
     """Repeat a measurement while CPU steal is high, and return the result and the number of discarded attempts.

@@ -86,7 +86,7 @@ class Children:
                 return
 
 
-class Conversation:
+class LoadProcess:
     """A long-running load generator that replies to each JSON line with a JSON line."""
 
     def __init__(self, children: Children, name: str, command: Sequence[str]) -> None:

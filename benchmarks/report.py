@@ -66,10 +66,10 @@ def ratios(bar: Bar, results: Results) -> list[float]:
 def bar_row(bar: Bar, results: Results) -> BarRow:
     """Evaluate one performance target against the ratios of its rounds."""
     errors = any(sample.errors for scenario in (bar.ours, bar.theirs) for sample in results.get(scenario, ()))
-    return judge(bar, ratios(bar, results), errors=errors)
+    return evaluate(bar, ratios(bar, results), errors=errors)
 
 
-def judge(bar: Bounds, found: Sequence[float], *, errors: bool) -> BarRow:
+def evaluate(bar: Bounds, found: Sequence[float], *, errors: bool) -> BarRow:
     """Evaluate a target against the median of the ratios ``found``. A run with failed operations never passes."""
     if not found:
         return BarRow(bar, None, "not measured")

@@ -16,22 +16,22 @@ from kvbus.testing.recorder import Recorder
 from kvbus.torture.campaign import prepare
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.workloads.script import Runner
-from kvbus.torture.workloads.sets import Habits, Shopper
+from kvbus.torture.workloads.sets import SetClient, SetSettings
 
 ROUNDS = 7
 NODES, SECONDS = 5, 20.0
 RATE = 20.0
 
 
-def virtual_seconds_a_second(seed: int) -> tuple[float, float]:
+def measure_speed(seed: int) -> tuple[float, float]:
     """Simulate one cluster, and return its speed and the operations per node per virtual second."""
     world, recorder = World(NODES, seed=seed, partitions=4), Recorder()
     world.settle()
-    ledger, habits = Ledger(), Habits(keys=8, quorum=2)
+    ledger, habits = Ledger(), SetSettings(keys=8, quorum=2)
     for number, name in enumerate(world.names):
         rng = Random(seed * NODES + number)
-        shopper = Shopper(number, name, rng, world.timeline, recorder, ledger, habits)
-        Runner(world.timeline, world.open_shell(name, beside=name), shopper.shop(SECONDS, RATE))
+        shopper = SetClient(number, name, rng, world.timeline, recorder, ledger, habits)
+        Runner(world.timeline, world.open_shell(name, beside=name), shopper.work(SECONDS, RATE))
     begun = perf_counter()
     world.timeline.run(SECONDS)
     return SECONDS / (perf_counter() - begun), len(recorder.history().operations) / SECONDS / NODES
@@ -42,7 +42,7 @@ def main() -> None:
     prepare()
     speeds: list[float] = []
     for seed in range(ROUNDS):
-        speed, rate = virtual_seconds_a_second(seed)
+        speed, rate = measure_speed(seed)
         speeds.append(speed)
         print(f"seed {seed}: {speed:5.1f} virtual seconds per second, {rate:.1f} operations per node per second")
     print(f"median {median(speeds):.1f}, best {max(speeds):.1f}")

@@ -64,10 +64,10 @@ def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
 def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
     measure = partial(under_load, [cluster.nodes[name].client for name in _EAST], keys)
     print("both up:   ", measure(partial(sleep, 20)), flush=True)
-    before = _crossed(cluster)
+    before = _wan_bytes(cluster)
     with cluster.client("n1", deadline_ms=60_000) as client:
         write_all(client, keys, 1)
-    one_copy = _crossed(cluster) - before
+    one_copy = _wan_bytes(cluster) - before
     for name in _WEST:
         cluster.nodes[name].kill()
     with cluster.client("n1", deadline_ms=60_000) as client:
@@ -81,7 +81,7 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
         for name in _WEST:
             with cluster.client(name, deadline_ms=60_000) as client:
                 client.ping()
-        cluster.separate(*_WEST)
+        cluster.apply_dc_delay(*_WEST)
         wait_for("the replicas to converge", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
         print(f"a sample of the western replicas is up to date after {monotonic() - begun:.0f} s", flush=True)
         wait_for("the replicas to converge", lambda: not _stale(cluster, range(keys)))
@@ -90,7 +90,7 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
 
     print("west back: ", measure(come_back, 2), flush=True)
     print(
-        f"WAN traffic: {_crossed(cluster) / 1e6:.1f} MB, compared with {one_copy / 1e6:.1f} MB for replicating "
+        f"WAN traffic: {_wan_bytes(cluster) / 1e6:.1f} MB, compared with {one_copy / 1e6:.1f} MB for replicating "
         "the same number of writes normally"
     )
     print("afterwards:", measure(partial(sleep, 20), 2), flush=True)
@@ -110,7 +110,7 @@ def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
     return False
 
 
-def _crossed(cluster: TemporaryCluster) -> int:
+def _wan_bytes(cluster: TemporaryCluster) -> int:
     """Return the bytes that nodes have sent to the other data centre's peer ports on their current connections."""
     sent = 0
     for near, far in ((_EAST, _WEST), (_WEST, _EAST)):

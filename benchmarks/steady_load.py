@@ -19,8 +19,8 @@ from kvbus.local.temporary import TemporaryCluster
 
 RATE = 200
 _PUT_SHARE = 0.1
-_AT_ONCE = 2000
-_LONGEST_SECONDS = 1200.0
+_BATCH_KEYS = 2000
+_TIMEOUT_SECONDS = 1200.0
 _QUIET_SECONDS, _QUIET_SHARE = 12.0, 0.02
 
 
@@ -35,8 +35,8 @@ def value_of(number: int, generation: int) -> bytes:
 
 def write_all(client: Client, keys: int, generation: int = 0) -> None:
     """Write each key once."""
-    for first in range(0, keys, _AT_ONCE):
-        client.put_many({key_of(at): value_of(at, generation) for at in range(first, min(first + _AT_ONCE, keys))})
+    for first in range(0, keys, _BATCH_KEYS):
+        client.put_many({key_of(at): value_of(at, generation) for at in range(first, min(first + _BATCH_KEYS, keys))})
 
 
 def wait_for(what: str, is_so: Callable[[], bool]) -> float:
@@ -47,7 +47,7 @@ def wait_for(what: str, is_so: Callable[[], bool]) -> float:
     """
     begun = monotonic()
     while not is_so():
-        if monotonic() > begun + _LONGEST_SECONDS:
+        if monotonic() > begun + _TIMEOUT_SECONDS:
             raise BenchmarkError(f"timed out waiting for {what}")
         sleep(1)
     return monotonic() - begun
@@ -66,7 +66,7 @@ def wait_until_quiet(cluster: TemporaryCluster) -> None:
 
 
 @dataclass(slots=True)
-class Times:
+class Latencies:
     """Operation latencies in ms, and the number of operations that failed or found no value."""
 
     gets: list[float] = field(default_factory=list[float])
@@ -82,19 +82,21 @@ class Times:
         )
 
 
-def under_load(addresses: Sequence[str], keys: int, work: Callable[[], object], generation: int = 0) -> Times:
+def under_load(addresses: Sequence[str], keys: int, work: Callable[[], object], generation: int = 0) -> Latencies:
     """Run ``work`` while a client accesses random keys. A tenth of the operations are puts."""
     # Garbage collection pauses in this process would be measured as cluster latency.
     gc.freeze()
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(work)
-        times = asyncio.run(_ask(addresses, keys, generation, done.done))
+        times = asyncio.run(_generate_load(addresses, keys, generation, done.done))
         done.result()
     return times
 
 
-async def _ask(addresses: Sequence[str], keys: int, generation: int, is_over: Callable[[], bool]) -> Times:
-    times, random = Times(), Random()
+async def _generate_load(
+    addresses: Sequence[str], keys: int, generation: int, is_over: Callable[[], bool]
+) -> Latencies:
+    times, random = Latencies(), Random()
 
     async def one(client: AsyncClient) -> None:
         number, is_put, asked_at = random.randrange(keys), random.random() < _PUT_SHARE, monotonic()

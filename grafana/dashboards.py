@@ -23,7 +23,7 @@ _DOWN = (
     ' or min by (job, member) (kvbus_member_state{state="down"}) == 1'
 )
 _STEPS = 'sum(increase(kvbus_autoscale_decisions_total{{step="{}"}}[rate])) or vector(0)'
-_SAID = 'kvbus_gossip_status{status="suspect"} + ignoring(status) 2 * kvbus_gossip_status{status="down"}'
+_GOSSIP_STATUS = 'kvbus_gossip_status{status="suspect"} + ignoring(status) 2 * kvbus_gossip_status{status="down"}'
 
 
 def overview() -> Dashboard:
@@ -85,7 +85,7 @@ def overview() -> Dashboard:
         states(
             "Members",
             "The status of each member according to most nodes.",
-            {"{{member}}": f"ceil(quantile by (member) (0.5, {_SAID}))"},
+            {"{{member}}": f"ceil(quantile by (member) (0.5, {_GOSSIP_STATUS}))"},
             up="green",
             suspect="yellow",
             down="red",
@@ -186,7 +186,7 @@ def repairs() -> Dashboard:
             {"exchanges": "sum(rate(kvbus_merkle_exchanges_total[rate]))"},
             unit="cps",
         ),
-        *_moves(),
+        *_rebalancing_panels(),
         states(
             "Rebuilding",
             "Nodes that are rebuilding an emptied or restored data directory. Other replicas serve their reads.",
@@ -212,7 +212,7 @@ def repairs() -> Dashboard:
     )
 
 
-def _moves() -> list[timeseries.Panel]:
+def _rebalancing_panels() -> list[timeseries.Panel]:
     """Return the row of panels for membership changes."""
     return [
         graph(

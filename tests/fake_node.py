@@ -116,7 +116,7 @@ class FakeNode:
 
     def _take_turn(self) -> None:
         tick = Tick(0.0, 0)
-        for call in self._intake.hand_over(tick):
+        for call in self._intake.drain_into(tick):
             self._note(call, 0)
             self._reply(call)
         for columns in tick.requests:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.handshake import HELLO_ID
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine, Send
@@ -18,11 +18,11 @@ NODES = (A, B, C)
 
 
 def put(key: bytes, value: bytes = b"v", ctx: bytes | None = None, deadline_ms: int = 5000) -> Operation:
-    return Operation("put", Terms("default", deadline_ms, PLAIN), key, value, ctx)
+    return Operation("put", RequestParams("default", deadline_ms, NO_OPTIONS), key, value, ctx)
 
 
 def get(key: bytes, deadline_ms: int = 5000) -> Operation:
-    return Operation("get", Terms("default", deadline_ms, PLAIN), key)
+    return Operation("get", RequestParams("default", deadline_ms, NO_OPTIONS), key)
 
 
 def body(send: Send) -> dict[str, object]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.bars import Bounds
-from benchmarks.report import BarRow, judge
+from benchmarks.report import BarRow, evaluate
 from benchmarks.storage.figures import Cell, Figures, Phase
 from benchmarks.storage.store import StoreName
 
@@ -51,4 +51,4 @@ def bar_row(bar: StorageBar, results: Results) -> BarRow:
     ours, theirs = results.get(bar.ours, ()), results.get(bar.theirs, ())
     pairs = zip(ours, theirs, strict=False)
     found = [getattr(mine, bar.figure) / getattr(other, bar.figure) for mine, other in pairs]
-    return judge(bar, found, errors=any(figures.errors for figures in (*ours, *theirs)))
+    return evaluate(bar, found, errors=any(figures.errors for figures in (*ours, *theirs)))

@@ -17,7 +17,7 @@ from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus_storage import LSM
 from kvbus_storage.log.format import RECORD_HEAD_BYTES
 
-_LOOK_SECONDS = 1.0
+_MAINTENANCE_SECONDS = 1.0
 _LAST_KEY = b"\xff" * 32
 _COLUMN_BYTES = 4
 _ITEM_BYTES = 4
@@ -35,12 +35,12 @@ class EngineStore:
         self.get = self.engine.get
         self.multi_get = self.engine.multi_get
         self._log_bytes = 0
-        self._look_at = monotonic() + _LOOK_SECONDS
+        self._next_check_at = monotonic() + _MAINTENANCE_SECONDS
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Write one batch, and then run the maintenance that a node runs between commits."""
         self.write(keys, values)
-        self.tend()
+        self.run_maintenance()
 
     def write(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Write one batch. If the engine is throttling writes, pause first."""
@@ -56,11 +56,11 @@ class EngineStore:
             + len(keys) * (len(keys[0]) + len(values[0]))
         )
 
-    def tend(self) -> None:
+    def run_maintenance(self) -> None:
         """Collect worker results and start any due flush or compaction, as a node does between commits."""
         self.worker.poll()
-        if monotonic() >= self._look_at:
-            self._look()
+        if monotonic() >= self._next_check_at:
+            self._start_due_jobs()
 
     def scan(self) -> int:
         return sum(1 for _ in self.engine.scan(b"", _LAST_KEY))
@@ -68,13 +68,13 @@ class EngineStore:
     def settle(self) -> None:
         """Flush, and wait until no compaction is due."""
         self.engine.flush()
-        wait_until_quiet(self._works, self._quiet_seconds)
+        wait_until_quiet(self._is_busy, self._quiet_seconds)
 
     def compact(self) -> None:
         """Compact everything into one level."""
         self.engine.flush()
         self.engine.compact()
-        wait_until_quiet(self._works, self._quiet_seconds)
+        wait_until_quiet(self._is_busy, self._quiet_seconds)
 
     def other_processes(self) -> list[int]:
         """Return the worker's process id."""
@@ -91,11 +91,11 @@ class EngineStore:
         self.worker.close()
         self._disk.close()
 
-    def _look(self) -> None:
-        self._look_at = monotonic() + _LOOK_SECONDS
+    def _start_due_jobs(self) -> None:
+        self._next_check_at = monotonic() + _MAINTENANCE_SECONDS
         self.engine.flush_due()
         self.engine.compact_due()
 
-    def _works(self) -> bool:
+    def _is_busy(self) -> bool:
         self.worker.poll()
         return self.worker.is_busy or self.engine.flush_due() or self.engine.compact_due()

@@ -123,7 +123,7 @@ class RocksStore(_Peer):
         how = rocks.WriteOptions()
         how.sync = workload.synced
         self._db.set_write_options(how)
-        self._how = how
+        self._write_options = how
         self._batch = rocks.WriteBatch
         self._quiet_seconds = workload.quiet_seconds
         self.get = self._db.get
@@ -134,7 +134,7 @@ class RocksStore(_Peer):
         put = batch.put
         for key, value in zip(keys, values, strict=True):
             put(key, value)
-        self._db.write(batch, self._how)
+        self._db.write(batch, self._write_options)
 
     def scan(self) -> int:
         return sum(1 for _ in self._db.items())
@@ -142,7 +142,7 @@ class RocksStore(_Peer):
     def settle(self) -> None:
         """Flush, and wait until no compaction runs or is due."""
         self._db.flush()
-        wait_until_quiet(self._works, self._quiet_seconds)
+        wait_until_quiet(self._is_busy, self._quiet_seconds)
 
     def compact(self) -> None:
         """Compact the whole range."""
@@ -153,7 +153,7 @@ class RocksStore(_Peer):
         """Close the store."""
         self._db.close()
 
-    def _works(self) -> bool:
+    def _is_busy(self) -> bool:
         return any(self._db.property_int_value(name) for name in self._WORK)
 
 

@@ -23,7 +23,7 @@ PEER_ROUNDS = 3
 """The number of rounds for all stores. A median of three is noisy, so trials that a target uses get more rounds."""
 
 _TRIAL_SECONDS = 900.0
-_MOST_TRIES = 2
+_MAX_ATTEMPTS = 2
 
 Say = Callable[[str], None]
 
@@ -84,11 +84,11 @@ def measure(
             say(f"round {number + 1}/{rounds}  {system.label}, {workload.label}")
             arguments = (system.name, WORKLOAD.dump_json(workload).decode())
             result = trial("benchmarks.storage.trial", *arguments)
-            _note(found, system.name, workload.value_bytes, workload.synced, result)
+            _record(found, system.name, workload.value_bytes, workload.synced, result)
         if stall is not None:
             say(f"round {number + 1}/{rounds}  stalls")
             result = trial("benchmarks.storage.stall", PLAN.dump_json(stall).decode())
-            _note(found, "lsm", VALUE_BYTES, True, result)
+            _record(found, "lsm", VALUE_BYTES, True, result)
         found.rounds += 1
 
 
@@ -97,7 +97,7 @@ def _trial(found: Run, folder: Path, smoke: bool, name: str, *arguments: str) ->
         os.sync()
     found.loads.append(os.getloadavg()[0])
     result, disturbed = least_disturbed(
-        partial(_run_once, folder, name, *arguments), most_tries=1 if smoke else _MOST_TRIES
+        partial(_run_once, folder, name, *arguments), most_tries=1 if smoke else _MAX_ATTEMPTS
     )
     found.disturbed += disturbed
     return result
@@ -112,7 +112,7 @@ def _run_once(folder: Path, name: str, *arguments: str) -> TrialResult:
         shutil.rmtree(place, ignore_errors=True)
 
 
-def _note(found: Run, store: StoreName, value_bytes: int, synced: bool, result: TrialResult) -> None:
+def _record(found: Run, store: StoreName, value_bytes: int, synced: bool, result: TrialResult) -> None:
     for phase, figures in result.phases.items():
         found.figures.setdefault(Cell(store, phase, value_bytes, synced), []).append(figures)
     if result.amplification is not None:

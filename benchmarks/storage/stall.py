@@ -24,7 +24,7 @@ from pydantic import TypeAdapter
 
 from benchmarks.storage.engine import EngineStore
 from benchmarks.storage.figures import RESULT, Figures, TrialResult
-from benchmarks.storage.trial import batches, settle_python
+from benchmarks.storage.trial import batches, tune_gc
 from benchmarks.storage.workload import Values, Workload, stored_keys
 
 VALUE_BYTES = 100
@@ -33,7 +33,7 @@ PERIOD_SECONDS = 0.001
 _REST_SECONDS = 0.05
 _BUSY_MEMORY_BYTES = 64 << 20
 _IDLE_MEMORY_BYTES = 2 << 30
-_MOST_TIMES = 10
+_MAX_ARRIVALS_FACTOR = 10
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -61,7 +61,7 @@ class Load:
         self.taken_us: list[float] = []
         self.seconds = 0.0
 
-    def run_beside_worker(self, most: int) -> int:
+    def run_while_worker_busy(self, most: int) -> int:
         """Write until the worker has a job, and then at the fixed rate until it is idle.
 
         Returns the number of measured arrivals. The method stops early when ``most`` arrivals have been measured in
@@ -73,7 +73,7 @@ class Load:
         is_busy = True
         while is_busy and len(self.taken_us) < most:
             is_busy = self.store.worker.is_busy
-            due = self._take(due + PERIOD_SECONDS)
+            due = self._write_arrivals(due + PERIOD_SECONDS)
         self.seconds += perf_counter() - begun
         return len(self.taken_us) - counted
 
@@ -82,7 +82,7 @@ class Load:
         wanted = len(self.taken_us) + count
         begun = due = perf_counter()
         while len(self.taken_us) < wanted:
-            due = self._take(due + PERIOD_SECONDS)
+            due = self._write_arrivals(due + PERIOD_SECONDS)
         self.seconds += perf_counter() - begun
 
     def _put_until_job(self) -> float:
@@ -92,10 +92,10 @@ class Load:
             begun = perf_counter()
             self.store.write(*next(self._arrivals))
             taken_us = (perf_counter() - begun) * 1e6
-            self.store.tend()
+            self.store.run_maintenance()
         return taken_us
 
-    def _take(self, due: float) -> float:
+    def _write_arrivals(self, due: float) -> float:
         """Wait until ``due``, write all arrivals up to that point, and return the time of the last arrival."""
         now = perf_counter()
         if now < due:
@@ -111,7 +111,7 @@ class Load:
         self.store.write(keys, values)
         ended = perf_counter()
         # This batch is already durable, so maintenance delays only the puts that arrive in the meantime.
-        self.store.tend()
+        self.store.run_maintenance()
         self.taken_us += [(ended - due - number * PERIOD_SECONDS) * 1e6 for number in range(count)]
         return due + (count - 1) * PERIOD_SECONDS
 
@@ -126,9 +126,9 @@ def run(plan: StallPlan, folder: Path) -> TrialResult:
     try:
         busy = _load(plan, folder / "busy", _BUSY_MEMORY_BYTES)
         try:
-            settle_python()
+            tune_gc()
             while len(busy.taken_us) < plan.arrivals:
-                count = busy.run_beside_worker(_MOST_TIMES * plan.arrivals)
+                count = busy.run_while_worker_busy(_MAX_ARRIVALS_FACTOR * plan.arrivals)
                 # Let the disk finish deleting files, so that this work does not affect the idle engine.
                 sleep(_REST_SECONDS)
                 idle.run(count)
@@ -151,10 +151,10 @@ def _load(plan: StallPlan, folder: Path, memory_bytes: int) -> Load:
     finally:
         store.close()
     store = EngineStore(folder, workload, memory_bytes=memory_bytes)
-    return Load(store, _again_and_again(keys, values))
+    return Load(store, _endless_batches(keys, values))
 
 
-def _again_and_again(keys: Sequence[bytes], values: Values) -> Iterator[_Arrival]:
+def _endless_batches(keys: Sequence[bytes], values: Values) -> Iterator[_Arrival]:
     while True:
         yield from batches(keys, values, ARRIVING_KEYS)
 

@@ -27,7 +27,7 @@ _SAMPLE = 1_000
 _BLOCK_BYTES = 512
 
 
-def settle_python() -> None:
+def tune_gc() -> None:
     """Make Python's cyclic garbage collector run as rarely as it does in a node."""
     gc.collect()
     gc.freeze()
@@ -39,7 +39,7 @@ def run(system: System, workload: Workload, folder: Path) -> TrialResult:
     keys, absent = stored_keys(workload.keys), absent_keys(workload.gets if system.reads else 0)
     store = system.open(folder, workload)
     try:
-        settle_python()
+        tune_gc()
         before = written_bytes(store)
         phases: dict[Phase, Figures] = {"put": _put_all(store, keys, Values(workload.value_bytes))}
         begun = perf_counter()

@@ -12,7 +12,7 @@ from multiprocessing import get_context
 from kvbus.errors import WorkerDied
 from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
-from kvbus.runtime.process_worker import do_off_disk_processors, settle_in
+from kvbus.runtime.process_worker import init_worker_process, run_off_disk_cpus
 
 _START_SECONDS = 60.0
 
@@ -21,12 +21,12 @@ class PolledWorker:
     """A single-process :class:`~kvbus.ports.worker.Worker`. Unlike a node's worker, it starts before the first job."""
 
     def __init__(self, folder: str) -> None:
-        self._pool = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=settle_in)
+        self._pool = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=init_worker_process)
         self._folder = folder
         self._pool.submit(int).result(_START_SECONDS)
         self._running = 0
         # One callback per finished job, which delivers the job's result.
-        self._ended: deque[Callable[[], object]] = deque()
+        self._finished: deque[Callable[[], object]] = deque()
 
     @property
     def is_busy(self) -> bool:
@@ -43,15 +43,15 @@ class PolledWorker:
     ) -> None:
         """Run ``job(argument)`` in the worker process. A later :meth:`poll` calls ``done``."""
         self._running += 1
-        self._pool.submit(do_off_disk_processors, self._folder, job, argument).add_done_callback(
-            lambda future: self._ended.append(partial(_tell, future, done))
+        self._pool.submit(run_off_disk_cpus, self._folder, job, argument).add_done_callback(
+            lambda future: self._finished.append(partial(_deliver_result, future, done))
         )
 
     def poll(self) -> None:
         """Deliver the results of all finished jobs."""
-        while self._ended:
+        while self._finished:
             self._running -= 1
-            self._ended.popleft()()
+            self._finished.popleft()()
 
     def process_ids(self) -> list[int]:
         """Return the worker's process id."""
@@ -66,7 +66,7 @@ class PolledWorker:
             process.join()
 
 
-def _tell(future: Future[Result], done: Callable[[Result | Exception], object]) -> None:
+def _deliver_result(future: Future[Result], done: Callable[[Result | Exception], object]) -> None:
     error = future.exception()
     if isinstance(error, BrokenProcessPool):
         raise WorkerDied("the worker process died in the middle of a job") from error

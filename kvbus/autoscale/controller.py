@@ -18,7 +18,7 @@ from kvbus.autoscale.providers import Provider
 from kvbus.autoscale.view import View
 from kvbus.errors import KvbusError
 
-_ASK_AGAIN_SECONDS = 120.0
+_RETRY_ADD_SECONDS = 120.0
 _LINGER_SECONDS = 35.0
 """How long a decommissioned node keeps running to redirect clients, which refresh the topology every 30 s."""
 
@@ -28,7 +28,7 @@ class Cluster(Protocol):
     implements them.
     """
 
-    def look(self) -> View:
+    def observe(self) -> View:
         """Return the cluster's current state."""
         ...
 
@@ -55,27 +55,27 @@ class Controller:
         self._cluster = cluster
         self._provider = provider
         self._clock = clock
-        self._tell = tell
+        self._report = tell
         self._is_dry = is_dry
         self.cluster_name = ""
         self._history: deque[Sample] = deque()
         self._linger = linger
         # When each node that has yet to join was requested, and when each former member was first seen to have left.
-        self._asked: dict[str, float] = {}
-        self._left: dict[str, float] = {}
+        self._requested_at: dict[str, float] = {}
+        self._left_at: dict[str, float] = {}
 
     @property
     def last(self) -> Sample | None:
         """The most recent sample."""
         return self._history[-1] if self._history else None
 
-    def turn(self) -> Decision:
+    def reconcile(self) -> Decision:
         """Run one iteration of the control loop. A failure is returned as a decision and retried in a later one."""
         try:
-            view = self._cluster.look()
+            view = self._cluster.observe()
             self.cluster_name, now = view.cluster, self._clock()
-            self._finish(view, now)
-            self._remember(view, now)
+            self._continue_changes(view, now)
+            self._record_sample(view, now)
             # A cluster cannot have fewer nodes than its replication factor.
             least = max(self._rules.min, view.copies)
             rules = replace(self._rules, min=least, max=max(self._rules.max, least))
@@ -86,42 +86,42 @@ class Controller:
             return Decision(0, "failed", " ".join(str(error).split()))
         return decision
 
-    def _remember(self, view: View, now: float) -> None:
+    def _record_sample(self, view: View, now: float) -> None:
         away = ", ".join(f"{member.name} is {member.status}" for member in view.living if member.status != "up")
         changes = [f"{name} has not joined yet" for name in self._provider.starting(view)]
         changes += [f"{member.name} is leaving" for member in view.living if member.is_leaving]
-        changes += [f"{name} has left and is about to be stopped" for name in self._left]
+        changes += [f"{name} has left and is about to be stopped" for name in self._left_at]
         changes += [f"{view.moving} replicas are being rebalanced"] if view.moving else []
         self._history.append(
             Sample(
                 at=now, nodes=len(view.staying), load=view.load, disk=view.disk, away=away, change=", ".join(changes)
             )
         )
-        while len(self._history) > 1 and self._history[1].at <= now - self._rules.memory:
+        while len(self._history) > 1 and self._history[1].at <= now - self._rules.window_seconds:
             self._history.popleft()
 
-    def _finish(self, view: View, now: float) -> None:
+    def _continue_changes(self, view: View, now: float) -> None:
         """Continue the changes that any controller has begun: remove former members and start pending nodes."""
         if self._is_dry:
             return
-        self._left = {name: self._left.get(name, now) for name in self._provider.left(view)}
-        for name in [name for name, since in self._left.items() if now - since >= self._linger]:
+        self._left_at = {name: self._left_at.get(name, now) for name in self._provider.left(view)}
+        for name in [name for name, since in self._left_at.items() if now - since >= self._linger]:
             self._provider.remove(name, view)
-            del self._left[name]
-            self._tell(f"{name} has left and was removed")
+            del self._left_at[name]
+            self._report(f"{name} has left and was removed")
         for name in self._provider.starting(view):
-            if now - self._asked.get(name, -inf) >= _ASK_AGAIN_SECONDS:
+            if now - self._requested_at.get(name, -inf) >= _RETRY_ADD_SECONDS:
                 self._add(name, view, now)
 
     def _step(self, decision: Decision, rules: Rules, view: View, now: float) -> None:
         if decision.step > 0:
             self._add(self._provider.new_name(view), view, now, f": {decision.reason}")
             return
-        name = self._provider.leaver(view, rules.min)
+        name = self._provider.choose_node_to_remove(view, rules.min)
         self._cluster.leave(name)
-        self._tell(f"{name} is leaving: {decision.reason}")
+        self._report(f"{name} is leaving: {decision.reason}")
 
     def _add(self, name: str, view: View, now: float, why: str = " again: it has not joined yet") -> None:
-        self._asked[name] = now
+        self._requested_at[name] = now
         self._provider.add(name, view)
-        self._tell(f"{name} was started{why}")
+        self._report(f"{name} was started{why}")

@@ -27,7 +27,7 @@ class AutoscaleMetrics:
             registry=self.registry,
         )
 
-    def note(self, cluster: str, decision: Decision, sample: Sample | None) -> None:
+    def record(self, cluster: str, decision: Decision, sample: Sample | None) -> None:
         """Record a decision and the sample on which it was based."""
         self._decisions.labels(cluster, _STEPS[decision.step], decision.cause).inc()
         self._target.labels(cluster).set(self._rules.target)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import ceil
 
-CALM = 0.8
+SCALE_IN_THRESHOLD = 0.8
 """A node is removed only if the others would then be at or below this fraction of the target. This avoids flapping."""
 
 
@@ -29,7 +29,7 @@ class Rules:
     pause: float = 300.0
 
     @property
-    def memory(self) -> float:
+    def window_seconds(self) -> float:
         """The number of seconds for which a sample affects decisions."""
         return max(self.out_after, self.in_after, self.pause)
 
@@ -63,7 +63,7 @@ class Decision:
     """The reason as text for people, with names and figures."""
 
 
-def wanted(rules: Rules, sample: Sample) -> float:
+def desired_nodes(rules: Rules, sample: Sample) -> float:
     """Return the number of nodes at which load or disk usage, whichever needs more, would be exactly on target.
 
     An unknown load counts as 0.
@@ -90,36 +90,36 @@ def decide(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
 
 def _by_target(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
     last = history[-1]
-    figures = _figures(rules, last)
+    figures = _describe_load(rules, last)
     if last.load is None:
         return Decision(0, "load unknown", "not all nodes have reported their load")
-    if wanted(rules, last) > last.nodes:
+    if desired_nodes(rules, last) > last.nodes:
         if last.nodes == rules.max:
             return Decision(0, "at max", f"{figures}; the cluster is at its maximum size")
-        since = now - _begin(history, lambda each: each.load is None or wanted(rules, each) > last.nodes)
+        since = now - _true_since(history, lambda each: each.load is None or desired_nodes(rules, each) > last.nodes)
         if since < rules.out_after:
             return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.out_after:.0f} s")
         return Decision(1, "above target", figures)
-    room = CALM * (last.nodes - 1)
-    if wanted(rules, last) > room:
+    room = SCALE_IN_THRESHOLD * (last.nodes - 1)
+    if desired_nodes(rules, last) > room:
         return Decision(0, "on target", figures)
     if last.nodes == rules.min:
         return Decision(0, "at min", f"{figures}; the cluster is at its minimum size")
-    since = now - _begin(history, lambda each: each.load is not None and wanted(rules, each) <= room)
+    since = now - _true_since(history, lambda each: each.load is not None and desired_nodes(rules, each) <= room)
     if since < rules.in_after:
         return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.in_after:.0f} s")
     return Decision(-1, "below target", figures)
 
 
-def _figures(rules: Rules, sample: Sample) -> str:
-    count = max(1, ceil(round(wanted(rules, sample), 6)))
+def _describe_load(rules: Rules, sample: Sample) -> str:
+    count = max(1, ceil(round(desired_nodes(rules, sample), 6)))
     load = sample.load or 0.0
     if sample.disk / rules.disk_target > load / rules.target:
         return f"a disk is {sample.disk:.0%} full with {sample.nodes} nodes; {count} needed for {rules.disk_target:.0%}"
     return f"{sample.nodes} nodes are {load:.0%} busy; {count} needed for {rules.target:.0%}"
 
 
-def _begin(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
+def _true_since(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
     """Return the time since which the condition ``holds`` has been true without interruption."""
     begin = history[-1].at
     for sample in reversed(history):
@@ -131,4 +131,4 @@ def _begin(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
 
 def _changed_at(history: Sequence[Sample]) -> float:
     """Return when the membership last changed. A change is assumed to have preceded the first sample."""
-    return _begin(history, lambda each: not each.change and each.nodes == history[-1].nodes)
+    return _true_since(history, lambda each: not each.change and each.nodes == history[-1].nodes)

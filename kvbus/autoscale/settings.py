@@ -16,7 +16,7 @@ from kvbus.autoscale.policy import Rules
 from kvbus.config.schema import Section
 from kvbus.errors import ConfigError
 
-_USUAL = Rules(min=3, max=3)
+_DEFAULTS = Rules(min=3, max=3)
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smh]?)")
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
@@ -29,7 +29,7 @@ def _seconds(given: object) -> object:
     return float(found[1]) * _UNITS[found[2]] if found else given
 
 
-_FOR = {
+_PROVIDERS_BY_SETTING = {
     "connect": ("command", "kubernetes"),
     "add_command": ("command",),
     "remove_command": ("command",),
@@ -46,13 +46,13 @@ class AutoscaleSettings(Section):
     """All autoscaler settings. Names in the file may contain hyphens, as the options do."""
 
     provider: Literal["local", "command", "kubernetes"]
-    min: int = Field(default=_USUAL.min, ge=1)
+    min: int = Field(default=_DEFAULTS.min, ge=1)
     max: int = Field(ge=1)
-    target: Share = _USUAL.target
-    disk_target: Share = _USUAL.disk_target
-    out_after: Seconds = _USUAL.out_after
-    in_after: Seconds = _USUAL.in_after
-    pause: Seconds = _USUAL.pause
+    target: Share = _DEFAULTS.target
+    disk_target: Share = _DEFAULTS.disk_target
+    out_after: Seconds = _DEFAULTS.out_after
+    in_after: Seconds = _DEFAULTS.in_after
+    pause: Seconds = _DEFAULTS.pause
     every: Seconds = 10.0
     dir: str | None = None
     connect: str | None = None
@@ -64,12 +64,14 @@ class AutoscaleSettings(Section):
     dry_run: bool = False
 
     @model_validator(mode="after")
-    def _fit(self) -> AutoscaleSettings:
+    def _check_consistency(self) -> AutoscaleSettings:
         if self.max < self.min:
             raise ValueError(f"max ({self.max}) is less than min ({self.min})")
-        for name in sorted(self.model_fields_set & _FOR.keys()):
-            if self.provider not in _FOR[name]:
-                raise ValueError(f"{_option(name)} is for provider {' or '.join(_FOR[name])}, not {self.provider}")
+        for name in sorted(self.model_fields_set & _PROVIDERS_BY_SETTING.keys()):
+            if self.provider not in _PROVIDERS_BY_SETTING[name]:
+                raise ValueError(
+                    f"{_option(name)} is for provider {' or '.join(_PROVIDERS_BY_SETTING[name])}, not {self.provider}"
+                )
         if self.dir and self.connect:
             raise ValueError("--dir and --connect are mutually exclusive; specify only one")
         return self

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import cast
 
 from kvbus.client import Client
-from kvbus.client.api.member_id import ANYBODY, Expected, MemberId
+from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.errors import ClientError
 
 _DEADLINE_MS = 3000
@@ -82,20 +82,20 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
     )
 
 
-def disk_share(stats: Mapping[str, int]) -> float:
+def disk_utilisation(stats: Mapping[str, int]) -> float:
     """Return a node's data size divided by its data size plus free space. Other programs may share the disk."""
     held = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
     return held / (held + (stats["disk_free_mib"] << 20)) if held and "disk_free_mib" in stats else 0.0
 
 
-class BusyShares:
+class UtilisationTracker:
     """Computes the utilisation of each node's event loop between two consecutive ``stats`` replies."""
 
     def __init__(self) -> None:
         # The time of each node's last reply, and its total busy time in that reply.
         self._last: dict[str, tuple[float, int]] = {}
 
-    def share(self, node: str, now: float, stats: Mapping[str, int]) -> float | None:
+    def update(self, node: str, now: float, stats: Mapping[str, int]) -> float | None:
         """Record a reply and return the utilisation since the previous one.
 
         The result is None for a node's first reply and for older releases, which do not report their busy time.
@@ -109,7 +109,7 @@ class BusyShares:
         return (busy - was_busy) / (now - before) / 1e3 if now > before and busy >= was_busy else None
 
 
-class Watch:
+class ClusterMonitor:
     """Polls one cluster, and rejects any other cluster that later appears at the same addresses.
 
     Args:
@@ -121,7 +121,7 @@ class Watch:
     def __init__(
         self,
         addresses: Callable[[], Sequence[str]],
-        expected: Callable[[], Expected] = lambda: ANYBODY,
+        expected: Callable[[], Expected] = lambda: ANY_MEMBER,
         *,
         key: str | Path | None = None,
     ) -> None:
@@ -129,10 +129,10 @@ class Watch:
         self._addresses = addresses
         self._expected = expected
         self._cluster = ""
-        self._known: Expected = ANYBODY
-        self._busy = BusyShares()
+        self._known: Expected = ANY_MEMBER
+        self._busy = UtilisationTracker()
 
-    def look(self) -> View:
+    def observe(self) -> View:
         """Fetch the topology and the statistics of each member.
 
         Raises:
@@ -186,4 +186,4 @@ class Watch:
                 stats = cast("Mapping[str, int]", client.stats())
         except ClientError:
             return None
-        return self._busy.share(f"{member.name} {member.node_id}", monotonic(), stats), disk_share(stats)
+        return self._busy.update(f"{member.name} {member.node_id}", monotonic(), stats), disk_utilisation(stats)

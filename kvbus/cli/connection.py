@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import typer
 
-from kvbus.client.api.member_id import ANYBODY, Expected, MemberId
+from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
@@ -71,7 +71,7 @@ def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
     """
     if _chosen_key:
         return _chosen_key[0]
-    folder, connect = told_place(folder, connect)
+    folder, connect = cluster_location(folder, connect)
     return ClusterFolder(folder).client_key(os.environ) if folder is not None and connect is None else None
 
 
@@ -115,9 +115,9 @@ def addresses(folder: Path | None, connect: str | None) -> list[str]:
         typer.BadParameter: No cluster is specified, or an address is malformed.
         ConfigError: The directory does not contain a cluster.
     """
-    folder, connect = told_place(folder, connect)
+    folder, connect = cluster_location(folder, connect)
     if connect is not None:
-        return [_checked(part.strip()) for part in connect.split(",")]
+        return [_parse_address(part.strip()) for part in connect.split(",")]
     if folder is not None:
         return [node.client for node in ClusterFolder(folder).nodes()]
     raise typer.BadParameter(
@@ -126,7 +126,7 @@ def addresses(folder: Path | None, connect: str | None) -> list[str]:
     )
 
 
-def told_place(folder: Path | None, connect: str | None) -> tuple[Path | None, str | None]:
+def cluster_location(folder: Path | None, connect: str | None) -> tuple[Path | None, str | None]:
     """Return ``--dir`` and ``--connect``, or their environment variables if neither option is given."""
     if connect is None and folder is None:
         connect = os.environ.get("KVBUS_CONNECT") or None
@@ -135,7 +135,7 @@ def told_place(folder: Path | None, connect: str | None) -> tuple[Path | None, s
     return folder, connect
 
 
-def _checked(given: str) -> str:
+def _parse_address(given: str) -> str:
     address = given if "://" in given else f"tcp://{given}"
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 1 << 16
@@ -210,7 +210,7 @@ class Progress(NamedTuple):
         return said
 
 
-NOTHING_MOVES = Progress(0, 0)
+NO_REBALANCING = Progress(0, 0)
 
 
 class Connection:
@@ -254,7 +254,7 @@ class Connection:
         """
         return str(self._keyspace["mode"])
 
-    def newest_counts(self) -> bool:
+    def is_last_write_wins(self) -> bool:
         """Return whether the keyspace has ``conflicts = "newest"``, in which case writes ignore their context.
 
         Raises:
@@ -308,8 +308,8 @@ def connected(
     from kvbus.client import Unreachable
 
     tried = addresses(folder, connect)
-    folder, connect = told_place(folder, connect)
-    expected = ClusterFolder(folder).member_ids() if folder is not None and connect is None else ANYBODY
+    folder, connect = cluster_location(folder, connect)
+    expected = ClusterFolder(folder).member_ids() if folder is not None and connect is None else ANY_MEMBER
     for number, address in enumerate(tried):
         if listens(address):
             with _opened(tried[number:], expected, keyspace, routing, key_for(folder, connect)) as link:

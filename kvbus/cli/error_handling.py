@@ -11,7 +11,7 @@ from io import BufferedReader, RawIOBase, TextIOWrapper
 from traceback import extract_tb
 from typing import TYPE_CHECKING, BinaryIO, TextIO, cast
 
-from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, complain, tell_error, tell_os_error
+from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, print_error, print_os_error, print_stderr
 from kvbus.errors import ConfigError, KvbusError
 
 if TYPE_CHECKING:
@@ -61,15 +61,15 @@ def one_line_for_each_error() -> Generator[None]:
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)
     except KvbusError as error:
-        tell_error(error)
+        print_error(error)
     except OSError as error:
-        tell_os_error(error)
+        print_os_error(error)
     except Exception as error:
         if sys.flags.dev_mode:
             raise
         place = extract_tb(error.__traceback__)[-1]
         said = " ".join(f"{type(error).__name__}: {error}".split())
-        complain(f"kvbus: this is a bug, please report it: {said} ({place.filename}:{place.lineno})")
+        print_stderr(f"kvbus: this is a bug, please report it: {said} ({place.filename}:{place.lineno})")
     else:
         return
     sys.exit(EXIT_ERROR)

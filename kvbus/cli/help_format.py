@@ -12,7 +12,7 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup
 if TYPE_CHECKING:
     from typer import Typer
 
-_WRITTEN = {
+_PLACEHOLDERS = {
     "<bool>": "",
     "<str>": "TEXT",
     "<path>": "PATH",
@@ -43,13 +43,13 @@ class PlainGroup(TyperGroup):
 
 def _with_plain_types(params: Any) -> Any:
     for param in params:
-        param.display_type_rich = partial(_plain_type, param.display_type_rich, _said_of(param))
+        param.display_type_rich = partial(_plain_type, param.display_type_rich, _placeholders_for(param))
     return params
 
 
-def _said_of(param: object) -> dict[str, str]:
+def _placeholders_for(param: object) -> dict[str, str]:
     """Return the placeholder for each type. Arguments get none, because their names serve that purpose."""
-    return dict.fromkeys(_WRITTEN, "") if isinstance(param, TyperArgument) else _WRITTEN
+    return dict.fromkeys(_PLACEHOLDERS, "") if isinstance(param, TyperArgument) else _PLACEHOLDERS
 
 
 def _plain_type(display: Any, said: dict[str, str], ctx: Any) -> Any:
@@ -57,11 +57,11 @@ def _plain_type(display: Any, said: dict[str, str], ctx: Any) -> Any:
     return said.get(shown, shown)
 
 
-def show_plainly(app: Typer) -> None:
+def use_plain_help(app: Typer) -> None:
     """Apply this help format to all commands under ``app``."""
     for command in app.registered_commands:
         command.cls = PlainCommand
     for group in app.registered_groups:
         group.cls = PlainGroup
         if group.typer_instance is not None:
-            show_plainly(group.typer_instance)
+            use_plain_help(group.typer_instance)

@@ -17,7 +17,7 @@ from kvbus.cli.demo.command import demo
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.faults import check_history, link_faults, partition, pause, torture
 from kvbus.cli.faults.lab import command as lab
-from kvbus.cli.help_format import show_plainly
+from kvbus.cli.help_format import use_plain_help
 from kvbus.cli.status import check, ring
 from kvbus.cli.status import command as status
 from kvbus.cli.status.top.command import top
@@ -119,7 +119,7 @@ _add_panel(
         "lab": (lab.app, "Test nodes in Linux network namespaces (needs root)."),
     },
 )
-show_plainly(app)
+use_plain_help(app)
 
 
 def _print_version(wanted: bool) -> None:

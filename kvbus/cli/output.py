@@ -46,7 +46,7 @@ def say(text: str) -> None:
     typer.echo(text)
 
 
-def complain(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print a line on standard error."""
     typer.echo(text, err=True)
 
@@ -56,7 +56,7 @@ def print_json(value: object) -> None:
     typer.echo(json.dumps(value, ensure_ascii=False))
 
 
-def shown(data: bytes) -> str | dict[str, str]:
+def bytes_for_json(data: bytes) -> str | dict[str, str]:
     """Convert bytes for JSON output: a string if they are valid UTF-8, otherwise ``{"b64": …}``."""
     try:
         return data.decode()
@@ -75,7 +75,7 @@ def readable(data: bytes) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
-def no_key_begins(prefix: bytes, keyspace: str, ways: str) -> str:
+def no_match_message(prefix: bytes, keyspace: str, ways: str) -> str:
     """Return the message for a prefix that matches no key. ``ways`` suggests what the user may have meant."""
     if b"*" in prefix:
         ways = "wildcards are not supported, so give only the prefix"
@@ -92,7 +92,7 @@ def exit_code(error: KvbusError) -> int:
 
 
 @contextmanager
-def failures_shown(output: Output, unusable: int = EXIT_ERROR) -> Generator[None]:
+def report_errors(output: Output, unusable: int = EXIT_ERROR) -> Generator[None]:
     """Report an error in the block as one line or one JSON object, and exit with the matching code.
 
     ``unusable`` is the exit code for a ``ConfigError``.
@@ -100,22 +100,22 @@ def failures_shown(output: Output, unusable: int = EXIT_ERROR) -> Generator[None
     try:
         yield
     except KvbusError as error:
-        tell_error(error, output)
+        print_error(error, output)
         raise typer.Exit(unusable if isinstance(error, ConfigError) else exit_code(error)) from error
     except OSError as error:
-        tell_os_error(error, output)
+        print_os_error(error, output)
         raise typer.Exit(EXIT_ERROR) from error
 
 
-def tell_error(error: KvbusError, output: Output = Output.TABLE) -> None:
+def print_error(error: KvbusError, output: Output = Output.TABLE) -> None:
     """Print an error as one line on standard error, or as JSON on standard output."""
     if output is Output.JSON:
         print_json({"error": _error_map(error)})
     else:
-        complain(_line(error))
+        print_stderr(_line(error))
 
 
-def tell_os_error(error: OSError, output: Output = Output.TABLE) -> None:
+def print_os_error(error: OSError, output: Output = Output.TABLE) -> None:
     """Print an operating system error with its path and the system's message.
 
     A broken pipe is not reported, because it only means that a reader such as ``head`` has exited.
@@ -125,10 +125,10 @@ def tell_os_error(error: OSError, output: Output = Output.TABLE) -> None:
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
-            complain(f"kvbus: the output cannot be written: {error.strerror or error}")
+            print_stderr(f"kvbus: the output cannot be written: {error.strerror or error}")
         return
     where = error.filename or "this machine"
-    tell_error(ConfigError(f"{where}: {error.strerror or error}; fix that first"), output)
+    print_error(ConfigError(f"{where}: {error.strerror or error}; fix that first"), output)
 
 
 def _is_about_output(error: OSError) -> bool:
@@ -165,7 +165,7 @@ def console() -> Console:
     return Console(width=width, highlight=False)
 
 
-def tell(text: str, style: str = "") -> None:
+def print_styled(text: str, style: str = "") -> None:
     """Print a styled line. On a terminal, the line wraps at word boundaries."""
     from rich.text import Text
 
@@ -221,7 +221,7 @@ def table(
         drawn.add_row(*row)
     screen.print(drawn)
     if any(natural[number] > widths[number] for number, heading in enumerate(headings) if heading in cut):
-        complain("cells that end in … are truncated; use -o json to see them in full")
+        print_stderr("cells that end in … are truncated; use -o json to see them in full")
 
 
 def _style(cell: str | Text) -> str | Style:

@@ -8,9 +8,9 @@ from typing import Generic, Self, TypeVar, Unpack, cast
 from weakref import ref
 
 from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import Replies, Unread
+from kvbus.client.api.batch_errors import TrackedReplies, UnreadErrors
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, Terms, WriteOptions
+from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, RequestParams, WriteOptions
 from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, Outcome, PutReply
 from kvbus.errors import ClientError
@@ -27,7 +27,7 @@ class _Piped(Operation):
 class Ticket(Generic[R]):
     """A handle for the result of a pipelined operation, which is available after the ``with`` block exits."""
 
-    def __init__(self, operation: Operation, replies: Replies) -> None:
+    def __init__(self, operation: Operation, replies: TrackedReplies) -> None:
         self._operation = operation
         self._replies = replies
 
@@ -59,10 +59,10 @@ class Pipeline:
 
     def __init__(
         self,
-        own: Terms,
+        own: RequestParams,
         run: Callable[[Sequence[Operation]], list[Outcome]],
         raise_on_error: bool | None,
-        unread: Unread,
+        unread: UnreadErrors,
     ) -> None:
         self._terms = own
         self._run = run
@@ -71,7 +71,7 @@ class Pipeline:
         self._operations: list[_Piped] = []
         # Every ticket refers to this object, so its finalizer detects that all tickets were discarded without an error
         # being read.
-        self._replies = Replies()
+        self._replies = TrackedReplies()
 
     def put(
         self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
@@ -158,7 +158,7 @@ class Pipeline:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         operations, self._operations = self._operations, []
-        replies, self._replies = self._replies, Replies()
+        replies, self._replies = self._replies, TrackedReplies()
         if kind is not None or not operations:
             return
         self._run(operations)
@@ -170,7 +170,7 @@ class Pipeline:
             if self._raise_on_error or ticket() is None:
                 raise failure
         if failures:
-            replies.watch(failures[0][0], self._unread)
+            replies.track(failures[0][0], self._unread)
 
     def _add(self, operation: _Piped) -> Ticket[PutReply]:
         self._operations.append(operation)

@@ -172,9 +172,9 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     if reply.get("ok") is not True:
         return [error_of(reply.get("error")) for _ in range(count)]
     if kind in ("get", "put", "delete", "cas"):
-        found = _got(count, packed, reply) if kind == "get" else _written(count, packed, reply)
-        found = _revised(found, packed, reply) if "rev" in reply or "revs" in reply else found
-        return _expiring(found, packed, reply) if "ttls_ms" in reply else found
+        found = _read_outcomes(count, packed, reply) if kind == "get" else _write_outcomes(count, packed, reply)
+        found = _with_revisions(found, packed, reply) if "rev" in reply or "revs" in reply else found
+        return _with_ttls(found, packed, reply) if "ttls_ms" in reply else found
     if kind == "incr":
         number = reply.get("number")
         if type(number) is not int:
@@ -183,7 +183,7 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     return [{name: value for name, value in reply.items() if name not in ("id", "ok")}]
 
 
-def _revised(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
+def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
     """Attach its revision to each reply."""
     revisions = _column(reply, "revs", len(found)) if packed else [reply.get("rev")]
     revised: list[Outcome] = []
@@ -196,7 +196,7 @@ def _revised(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]
     return revised
 
 
-def _expiring(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
+def _with_ttls(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
     """Attach the remaining TTLs to each read reply."""
     columns = _column(reply, "ttls_ms", len(found)) if packed else [reply.get("ttls_ms")]
     for index, (outcome, lives) in enumerate(zip(found, columns, strict=True)):
@@ -207,8 +207,8 @@ def _expiring(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome
     return found
 
 
-def _written(count: int, packed: bool, reply: Fields) -> list[Outcome]:
-    degraded, acks, receipt = _worth(reply)
+def _write_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
+    degraded, acks, receipt = _consistency_fields(reply)
     if not packed:
         return [PutReply(_token(reply.get("ctx")), degraded, acks, receipt)]
     contexts = cast("list[bytes | None]", _column(reply, "ctxs", count))
@@ -216,8 +216,8 @@ def _written(count: int, packed: bool, reply: Fields) -> list[Outcome]:
     return _with_errors(found, reply)
 
 
-def _got(count: int, packed: bool, reply: Fields) -> list[Outcome]:
-    degraded, acks, receipt = _worth(reply)
+def _read_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
+    degraded, acks, receipt = _consistency_fields(reply)
     explain = cast("Fields | None", reply.get("explain"))
     if not packed:
         values = reply.get("values")
@@ -231,7 +231,7 @@ def _got(count: int, packed: bool, reply: Fields) -> list[Outcome]:
     return _with_errors(found, reply)
 
 
-def _worth(reply: Fields) -> tuple[bool, int | None, Fields | None]:
+def _consistency_fields(reply: Fields) -> tuple[bool, int | None, Fields | None]:
     degraded = reply.get("degraded") is True
     return degraded, cast("int | None", reply.get("acks")), cast("Fields | None", reply.get("receipt"))
 

@@ -52,10 +52,10 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
         ConfigError: No address is given, or an address is not ``tcp://host:port``, ``host:port`` or ``ipc://path``.
     """
     parts = addresses.split(",") if isinstance(addresses, str) else addresses
-    return tuple(dict.fromkeys(_address(part.strip()) for part in parts)) or _refuse_none()
+    return tuple(dict.fromkeys(_address(part.strip()) for part in parts)) or _raise_no_address()
 
 
-def is_name(address: str) -> bool:
+def has_host_name(address: str) -> bool:
     """Return whether a node address contains a host name, which may resolve to several IP addresses."""
     host = address.removeprefix("tcp://").rpartition(":")[0]
     if not address.startswith("tcp://") or host.startswith("["):
@@ -67,7 +67,7 @@ def is_name(address: str) -> bool:
     return False
 
 
-def _refuse_none() -> tuple[str, ...]:
+def _raise_no_address() -> tuple[str, ...]:
     raise ConfigError("no node address is given; give at least one, such as tcp://127.0.0.1:7400")
 
 

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Self, cast
 
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 
 WITNESS = "witness"
-_MOST_COPIES = 3
+_MAX_REPLICAS = 3
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
@@ -49,7 +49,7 @@ class Sites:
             names = [f"n{len(dcs) + 1 + number}" for number in range(1 if count == WITNESS else cast("int", count))]
             dcs |= dict.fromkeys(names, dc)
             witnesses += names if count == WITNESS else []
-        replicas = {dc: min(_MOST_COPIES, count) for dc, count in counts.items() if isinstance(count, int)}
+        replicas = {dc: min(_MAX_REPLICAS, count) for dc, count in counts.items() if isinstance(count, int)}
         if not replicas:
             raise ConfigError("all nodes are witnesses; add a data centre with nodes that store data")
         return cls(dcs, frozenset(witnesses), replicas)
@@ -70,18 +70,18 @@ class Sites:
         return cls.of(counts)
 
 
-def far_ways(dcs: Mapping[str, str]) -> list[Way]:
+def cross_dc_links(dcs: Mapping[str, str]) -> list[LinkDirection]:
     """Return all directed links between nodes in different data centres. ``dcs`` maps nodes to data centres."""
     return [(near, far) for near, here in dcs.items() for far, there in dcs.items() if here != there]
 
 
-def spelt_out(sides: str, dcs: Mapping[str, str]) -> str:
+def expand_dc_names(sides: str, dcs: Mapping[str, str]) -> str:
     """Replace the data centre names in a network partition, such as ``"east | west"``, with their nodes."""
     nodes = {dc: ",".join(name for name, place in dcs.items() if place == dc) for dc in dcs.values()}
     return "".join(nodes.get(part.strip(), part) for part in re.split(r"(->|[|,])", sides))
 
 
-def emptiest(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
+def least_populated_dc(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
     """Return the data centre for the next node, which is the one with the fewest nodes per replica.
 
     ``dcs`` lists the data centre of each node that stores data. ``copies`` is the replication factor per data centre.

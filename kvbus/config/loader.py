@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
 
-from kvbus.config.node_config import NOT_IN_CP, Listen, NodeConfig, copies
+from kvbus.config.node_config import NOT_IN_CP, Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
 from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.membership.addresses import is_wildcard
@@ -21,12 +21,12 @@ from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
 
-__all__ = ["Listen", "NodeConfig", "copies", "load_config"]
+__all__ = ["Listen", "NodeConfig", "load_config", "replication_factor"]
 
 # The built-in modes, whose plug-ins need not be loaded to verify that they exist.
-_OWN_MODES = ("ap", "cp")
+_BUILT_IN_MODES = ("ap", "cp")
 # The default R and W of a keyspace.
-_TARGET = 2
+_DEFAULT_QUORUM = 2
 _ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
 
 
@@ -75,7 +75,7 @@ class _Checker:
             leader_dc=self._leader_dc(members),
             replicas=replicas,
             members=members,
-            keyspaces=self._keyspaces(replicas, copies(replicas, members)),
+            keyspaces=self._keyspaces(replicas, replication_factor(replicas, members)),
             engine=self._engine(),
             repair_seconds=settings.repair.every_s,
             repair_far_bytes_s=settings.repair.between_dcs,
@@ -124,8 +124,9 @@ class _Checker:
         if entries is None:
             return (
                 Member(
-                    name=node.name, client=self._reached(listen.client, "client"),
-                    peer=self._reached(listen.peer, "peer"), gossip=self._reached(listen.gossip, "gossip"),
+                    name=node.name, client=self._advertised_address(listen.client, "client"),
+                    peer=self._advertised_address(listen.peer, "peer"),
+                    gossip=self._advertised_address(listen.gossip, "gossip"),
                     dc=node.dc or "dc1", rack=node.rack or "r1", weight=node.weight or 1.0,
                 ),
             )  # fmt: skip
@@ -154,7 +155,7 @@ class _Checker:
                 )
         return tuple(Member(**entry.model_dump()) for entry in entries)
 
-    def _reached(self, address: str, key: str) -> str:
+    def _advertised_address(self, address: str, key: str) -> str:
         """Return the address that this node advertises when ``initial_members`` is not set."""
         host = self._settings.node.host
         if host is not None:
@@ -212,7 +213,7 @@ class _Checker:
         numbers: dict[int, str] = {}
         for name, section in self._settings.keyspaces.items():
             self._check_mode(name, section.mode)
-            self._check_fit(name, section)
+            self._check_mode_settings(name, section)
             for key, size in (("r", section.r), ("w", section.w)):
                 if isinstance(size, int) and size > asked:
                     problem = f"a quorum of {size} exceeds N = {asked}; use 1 to {asked}, or raise [cluster] replicas"
@@ -225,14 +226,14 @@ class _Checker:
                 name=name,
                 mode=section.mode,
                 n=n,
-                r=section.r or min(_TARGET, asked),
-                w=section.w or min(_TARGET, asked),
+                r=section.r or min(_DEFAULT_QUORUM, asked),
+                w=section.w or min(_DEFAULT_QUORUM, asked),
                 availability=section.availability,
                 conflicts=section.conflicts,
             )
         return keyspaces
 
-    def _check_fit(self, name: str, section: KeyspaceSection) -> None:
+    def _check_mode_settings(self, name: str, section: KeyspaceSection) -> None:
         for key in NOT_IN_CP:
             if section.mode == "cp" and key in section.model_fields_set:
                 problem = "mode cp always uses a majority quorum and has no siblings; remove this setting"
@@ -247,7 +248,7 @@ class _Checker:
         return name
 
     def _check_mode(self, name: str, mode: str) -> None:
-        if mode not in _OWN_MODES:
+        if mode not in _BUILT_IN_MODES:
             try:
                 mode_plugin(mode)
             except ConfigError as error:

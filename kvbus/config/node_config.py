@@ -73,7 +73,7 @@ class NodeConfig:
     founders: tuple[Member, ...] = ()
     """The cluster's initial members, if they differ from ``members``."""
 
-    def under(self, document: Document) -> NodeConfig:
+    def with_topology(self, document: Document) -> NodeConfig:
         """Return this configuration with the cluster's topology document applied.
 
         Raises:
@@ -163,7 +163,7 @@ class NodeConfig:
         }  # fmt: skip
 
 
-def copies(replicas: int | Mapping[str, int], members: Sequence[Member]) -> int:
+def replication_factor(replicas: int | Mapping[str, int], members: Sequence[Member]) -> int:
     """Return the effective replication factor. A member holds at most one replica of each key."""
     holders = [member for member in members if not member.witness]
     if isinstance(replicas, int):

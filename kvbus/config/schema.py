@@ -23,7 +23,7 @@ from kvbus.system.text_files import decoded
 
 ENVIRONMENT_PREFIX = "KVBUS_"
 _SEPARATOR = "__"
-_LEAST_REPAIR_BYTES_S = 64 << 10
+_MIN_REPAIR_BYTES_S = 64 << 10
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
 _Replicas = Annotated[int, Field(ge=1, le=255)]
@@ -122,8 +122,8 @@ class StorageSection(Section):
     compaction_rate: Size = ByteSize(64 << 20)
 
 
-def _none_or_enough(bytes_s: ByteSize) -> ByteSize:
-    if 0 < bytes_s < _LEAST_REPAIR_BYTES_S:
+def _check_repair_rate(bytes_s: ByteSize) -> ByteSize:
+    if 0 < bytes_s < _MIN_REPAIR_BYTES_S:
         raise ValueError('should be "64KiB" or more, or 0 for no limit')
     return bytes_s
 
@@ -133,7 +133,7 @@ class RepairSection(Section):
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
-    between_dcs: Annotated[ByteSize, Field(le=1 << 50), AfterValidator(_none_or_enough)] = ByteSize(0)
+    between_dcs: Annotated[ByteSize, Field(le=1 << 50), AfterValidator(_check_repair_rate)] = ByteSize(0)
 
 
 class GossipSection(Section):
@@ -202,7 +202,7 @@ class Origin(NamedTuple):
 
     def absent(self, location: Location, problem: str) -> ConfigError:
         """Return an error that names the file and the key at ``location``, for example for a missing key."""
-        return ConfigError(f"{self.path}: {_shown(location)}: {problem}")
+        return ConfigError(f"{self.path}: {_format_location(location)}: {problem}")
 
 
 def read_settings(path: Path, environ: Mapping[str, str]) -> tuple[Settings, Origin]:
@@ -251,7 +251,7 @@ def _overlay(tables: dict[str, object], environ: Mapping[str, str]) -> dict[Loca
         path = variable.removeprefix(ENVIRONMENT_PREFIX).lower().split(_SEPARATOR)
         table = tables
         for depth, part in enumerate(path[:-1]):
-            path[depth] = part = _as_written(part, table)
+            path[depth] = part = _matching_key(part, table)
             if part not in table:
                 variables[tuple(path[: depth + 1])] = variable
             table = _inner(table, part, variable)
@@ -260,7 +260,7 @@ def _overlay(tables: dict[str, object], environ: Mapping[str, str]) -> dict[Loca
     return variables
 
 
-def _as_written(part: str, table: Mapping[str, object]) -> str:
+def _matching_key(part: str, table: Mapping[str, object]) -> str:
     """Return the key of ``table`` that matches ``part`` ignoring case, because variable names do not preserve case."""
     return next((key for key in table if key.lower() == part), part)
 
@@ -355,7 +355,7 @@ def _section_at(location: Location) -> type[BaseModel]:
     return cast("type[BaseModel]", annotation)
 
 
-def _shown(location: Location) -> str:
+def _format_location(location: Location) -> str:
     """Format a key path as it appears in the file: ``[cluster] partitions``, ``[keyspaces.default] w``."""
     parts = [str(part) for part in location]
     if parts[0] == "keyspaces":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from ipaddress import ip_address
 
-from kvbus.config.loader import NodeConfig, copies
+from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
 from kvbus.core.membership.addresses import is_wildcard
 
@@ -18,8 +18,8 @@ def config_warnings(config: NodeConfig) -> list[str]:
         *_unusable_addresses(config),
         *address_warnings(config),
         *_replicas(config),
-        *_empty_sites(config),
-        *_lost_sites(config),
+        *_empty_data_centres(config),
+        *_critical_data_centres(config),
     ]
 
 
@@ -64,7 +64,7 @@ def _is_numeric(host: str) -> bool:
 
 def _replicas(config: NodeConfig) -> list[str]:
     asked = config.replicas if isinstance(config.replicas, int) else sum(config.replicas.values())
-    there, members = copies(config.replicas, config.members), len(config.members)
+    there, members = replication_factor(config.replicas, config.members), len(config.members)
     # Most users start with a single node, which should not warn about the default replication factor.
     if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):
         return []
@@ -74,7 +74,7 @@ def _replicas(config: NodeConfig) -> list[str]:
     ]
 
 
-def _empty_sites(config: NodeConfig) -> list[str]:
+def _empty_data_centres(config: NodeConfig) -> list[str]:
     """Warn about data centres that have members but no replicas."""
     if isinstance(config.replicas, int):
         return []
@@ -85,7 +85,7 @@ def _empty_sites(config: NodeConfig) -> list[str]:
     ]
 
 
-def _lost_sites(config: NodeConfig) -> list[str]:
+def _critical_data_centres(config: NodeConfig) -> list[str]:
     """Warn about data centres whose loss would leave CP keyspaces without a majority."""
     named = sorted(name for name, keyspace in config.keyspaces.items() if keyspace.mode == "cp")
     if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:

@@ -32,28 +32,28 @@ from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
 
-from kvbus.consensus.following import answered
+from kvbus.consensus.following import handle_leader_message
 from kvbus.consensus.leader import Leader, Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
     AT_ONCE,
-    Append,
-    AppendAnswer,
+    AppendEntries,
+    AppendResponse,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     Message,
     Outgoing,
     Output,
-    TakeOver,
-    Vote,
-    VoteAnswer,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
 )
-from kvbus.consensus.quorum import Ballot
+from kvbus.consensus.quorum import VoteTally
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import RaftLog
 
-_OF_LEADER = (Append, Heartbeat)
+_LEADER_MESSAGES = (AppendEntries, Heartbeat)
 
 
 class Group:
@@ -91,25 +91,25 @@ class Group:
         # The time of the last contact with a leader, and the last time that a leader had a majority.
         self._heard_at, self._led_at = now - timing.election, now
         # The votes received so far. It is None unless a pre-vote or an election is in progress.
-        self._ballot: Ballot | None = None
+        self._ballot: VoteTally | None = None
         self.confirmed: deque[tuple[int, list[object]]] = deque()
-        self._stand_at = self._patience = 0.0
-        self._wait(now)
+        self._election_at = self._election_timeout = 0.0
+        self._reset_election_timer(now)
 
-    def renew(self, members: Sequence[NodeIndex], now: float, out: Output) -> None:
+    def set_members(self, members: Sequence[NodeIndex], now: float, out: Output) -> None:
         """Change the members. A new member either has the state of the replica that it replaces or is a learner."""
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
             self._peers, self._size, self._ballot = peers, len(members), None
             if self.lead is not None:
-                self.lead.renew(peers, now)
+                self.lead.set_followers(peers, now)
                 for peer in peers:
                     self._append_to(peer, out, even_empty=True)
         self._rank = list(members).index(self.me)
 
     def stop(self, now: float, out: Output) -> None:
         """Stop participating in the group, because another node has replaced this replica."""
-        self._follow(now, None, out)
+        self._become_follower(now, None, out)
 
     # ── timers and persistence ──
 
@@ -118,23 +118,23 @@ class Group:
 
         The caller must also call this method after it has submitted new reads.
         """
-        self._offer(out)
+        self._report_applicable(out)
         if self.log.pins:
-            self._move_pins(now)
+            self._advance_pins(now)
         lead = self.lead
         if lead is None:
-            if now >= self._stand_at:
-                self._stand(now, out)
+            if now >= self._election_at:
+                self._start_pre_vote(now, out)
         elif self.log.learner > lead.learner or lead.heard_at(now) < now - self._timing.election:
-            self._follow(now, None, out)
+            self._become_follower(now, None, out)
         elif now >= lead.beat_at or lead.has_new_reads:
-            for peer, beat in lead.beat(now, self._timing, self.commit):
+            for peer, beat in lead.start_heartbeat_round(now, self._timing, self.commit):
                 self._send(out, peer, beat)
-            self._admit_others(lead, now, out)
-            self._tally(out)
-        return self._stand_at if self.lead is None else self.lead.beat_at
+            self._promote_learners(lead, now, out)
+            self._advance_commit_and_reads(out)
+        return self._election_at if self.lead is None else self.lead.beat_at
 
-    def _move_pins(self, now: float) -> None:
+    def _advance_pins(self, now: float) -> None:
         """Let the pin of a follower's snapshot advance while the follower catches up from the log."""
         followers = {} if self.lead is None else self.lead.followers
         for peer, (index, _) in list(self.log.pins.items()):
@@ -146,9 +146,9 @@ class Group:
         """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
         if self._ballot is not None and not self._ballot.is_trial and self.log.state_lsn <= lsn:
-            self._voted(self.me, self.log.learner > 0, now, out)
-        self._tally(out)
-        self._offer(out)
+            self._count_vote(self.me, self.log.learner > 0, now, out)
+        self._advance_commit_and_reads(out)
+        self._report_applicable(out)
 
     def append_failed(self, now: float, out: Output) -> None:
         """Reload the log after an append failed because the disk was full."""
@@ -158,12 +158,12 @@ class Group:
         # Followers may have an entry that the leader has lost. The leader steps down so that it cannot append a
         # different entry with the same index and term.
         if self._peers or self.lead is None or self.log.last < self.lead.start:
-            self._follow(now, None, out)
+            self._become_follower(now, None, out)
 
     def reconnected(self, peer: NodeIndex, out: Output) -> None:
         """Probe ``peer`` again after a reconnect, because messages in flight on the old link may be lost."""
         if self.lead is not None and peer in self.lead.followers:
-            self.lead.begin_again(peer)
+            self.lead.restart_probing(peer)
             self._append_to(peer, out, even_empty=True)
 
     # ── requests from the node ──
@@ -200,9 +200,9 @@ class Group:
         while self.confirmed and self.confirmed[0][0] <= self.log.applied:
             out.reads += self.confirmed.popleft()[1]
 
-    def takes_proposals(self, now: float) -> bool:
+    def accepts_proposals(self, now: float) -> bool:
         """Return whether this replica is the leader and no leader transfer is in progress."""
-        return self.lead is not None and now >= self.lead.pauses_until
+        return self.lead is not None and now >= self.lead.transfer_deadline
 
     def is_rebuilding(self, peers: int) -> bool:
         """Return whether this replica is the leader and one of ``peers`` (a bit mask) needs a snapshot from it."""
@@ -213,7 +213,7 @@ class Group:
         """Return when this replica last knew of a leader with a majority, or its start time if it never has."""
         return self._led_at if self.lead is None else self.lead.heard_at(now)
 
-    def hand_over(self, to: NodeIndex, now: float, out: Output) -> bool:
+    def transfer_leadership(self, to: NodeIndex, now: float, out: Output) -> bool:
         """Start a leader transfer to ``to``, and return whether it was started.
 
         The target must be a voter that is nearly up to date. The leader stops accepting proposals, and sends TimeoutNow
@@ -222,16 +222,16 @@ class Group:
         Source: Ongaro's thesis, 3.10.
         """
         lead = self.lead
-        if lead is None or not self.takes_proposals(now) or not lead.is_close(to):
+        if lead is None or not self.accepts_proposals(now) or not lead.is_nearly_caught_up(to):
             return False
-        lead.pauses_until, lead.successor = now + self._timing.election, to
-        self._call_successor(lead, out)
+        lead.transfer_deadline, lead.transfer_target = now + self._timing.election, to
+        self._send_timeout_now(lead, out)
         return True
 
-    def _call_successor(self, lead: Leader, out: Output) -> None:
-        if lead.successor is not None and lead.followers[lead.successor].match >= self.log.last:
-            self._send(out, lead.successor, TakeOver(lead.term))
-            lead.successor = None
+    def _send_timeout_now(self, lead: Leader, out: Output) -> None:
+        if lead.transfer_target is not None and lead.followers[lead.transfer_target].match >= self.log.last:
+            self._send(out, lead.transfer_target, TimeoutNow(lead.term))
+            lead.transfer_target = None
 
     # ── messages ──
 
@@ -241,65 +241,65 @@ class Group:
             self._step(peer, message, now, out)
         except ReadOnly:
             # Treat the message as lost, with no state change and no response. It still identifies the leader.
-            if isinstance(message, _OF_LEADER):
-                self._hear(peer, now, out)
+            if isinstance(message, _LEADER_MESSAGES):
+                self._record_leader_contact(peer, now, out)
 
     def _step(self, peer: NodeIndex, message: Message, now: float, out: Output) -> None:
-        if type(message) is AppendAnswer and self.lead is not None and message.term == self.log.term:
-            self._take_answer(self.lead, peer, message, now, out)
+        if type(message) is AppendResponse and self.lead is not None and message.term == self.log.term:
+            self._handle_response(self.lead, peer, message, now, out)
             return
-        if isinstance(message, Vote):
-            self._asked_for_vote(peer, message, now, out)
+        if isinstance(message, RequestVote):
+            self._handle_vote_request(peer, message, now, out)
             return
-        if isinstance(message, VoteAnswer) and message.is_trial and message.is_given:
+        if isinstance(message, VoteResponse) and message.is_trial and message.is_given:
             if self._ballot is not None and self._ballot.is_trial and message.term == self.log.term + 1:
-                self._voted(peer, message.learner > 0, now, out)
+                self._count_vote(peer, message.learner > 0, now, out)
             return
         if message.term < self.log.term:
-            if isinstance(message, _OF_LEADER):
+            if isinstance(message, _LEADER_MESSAGES):
                 # The newer term in the response makes the stale leader step down.
                 self._send(
-                    out, peer, AppendAnswer(self.log.term, 0, False, learner=self.log.learner), self.log.state_lsn
+                    out, peer, AppendResponse(self.log.term, 0, False, learner=self.log.learner), self.log.state_lsn
                 )
             return
         if message.term > self.log.term:
             self.log.save(message.term, 0)
-            self._follow(now, None, out)
-        if isinstance(message, _OF_LEADER):
-            self._hear(peer, now, out)
-            answer, known, after = answered(self.log, peer, message, self.commit)
+            self._become_follower(now, None, out)
+        if isinstance(message, _LEADER_MESSAGES):
+            self._record_leader_contact(peer, now, out)
+            answer, known, after = handle_leader_message(self.log, peer, message, self.commit)
             self._send(out, peer, answer, after)
-            self._committed(known, out)
+            self._commit_to(known, out)
             if isinstance(message, Heartbeat):
-                self.log.let_go(message.dispensable)
-        elif isinstance(message, VoteAnswer):
+                self.log.trim_if_worthwhile(message.dispensable)
+        elif isinstance(message, VoteResponse):
             if message.is_given and self._ballot is not None and not self._ballot.is_trial:
-                self._voted(peer, message.learner > 0, now, out)
-        elif isinstance(message, TakeOver):
+                self._count_vote(peer, message.learner > 0, now, out)
+        elif isinstance(message, TimeoutNow):
             if self.log.is_whole:
                 self._campaign(now, out, is_handover=True)
         elif self.lead is not None:
-            self._take_answer(self.lead, peer, message, now, out)
+            self._handle_response(self.lead, peer, message, now, out)
 
-    def _hear(self, leader: NodeIndex, now: float, out: Output) -> None:
+    def _record_leader_contact(self, leader: NodeIndex, now: float, out: Output) -> None:
         if self.leader != leader:
-            self._follow(now, leader, out)
+            self._become_follower(now, leader, out)
             self.leader_changes += 1
         self._heard_at = self._led_at = now
-        self._stand_at = now + self._patience
+        self._election_at = now + self._election_timeout
 
-    def _take_answer(
-        self, lead: Leader, peer: NodeIndex, message: AppendAnswer | HeartbeatAnswer, now: float, out: Output
+    def _handle_response(
+        self, lead: Leader, peer: NodeIndex, message: AppendResponse | HeartbeatResponse, now: float, out: Output
     ) -> None:
-        if not lead.hears(peer, message.learner, now):
+        if not lead.record_response(peer, message.learner, now):
             return
         follower = lead.followers[peer]
-        if isinstance(message, AppendAnswer):
-            lead.answered(peer, message)
+        if isinstance(message, AppendResponse):
+            lead.handle_append_response(peer, message)
             if follower.next <= self.log.last:
                 self._append_to(peer, out)
-            if now < lead.pauses_until:
-                self._call_successor(lead, out)
+            if now < lead.transfer_deadline:
+                self._send_timeout_now(lead, out)
         else:
             follower.round = max(follower.round, message.round)
             if follower.match < self.log.last:
@@ -307,37 +307,37 @@ class Group:
                 self._append_to(peer, out, even_empty=True)
             if not lead.has_reads:
                 return
-        self._tally(out)
+        self._advance_commit_and_reads(out)
 
-    def _asked_for_vote(self, peer: NodeIndex, message: Vote, now: float, out: Output) -> None:
+    def _handle_vote_request(self, peer: NodeIndex, message: RequestVote, now: float, out: Output) -> None:
         log, is_newer = self.log, message.term > self.log.term
         is_led = self.lead is not None or now < self._heard_at + self._timing.election
         is_heard = message.is_handover or not is_led
-        is_given = is_heard and log.votes_for(peer, message)
+        is_given = is_heard and log.grant_vote(peer, message)
         if is_heard and not message.is_trial:
             if is_newer:
-                self._follow(now, None, out, keeps_waiting=True)
+                self._become_follower(now, None, out, keeps_waiting=True)
             if is_given:
-                self._wait(now)
+                self._reset_election_timer(now)
         term = message.term if is_given else log.term
-        self._send(out, peer, VoteAnswer(term, is_given, message.is_trial, log.learner), log.state_lsn)
+        self._send(out, peer, VoteResponse(term, is_given, message.is_trial, log.learner), log.state_lsn)
 
     # ── elections ──
 
-    def _stand(self, now: float, out: Output) -> None:
+    def _start_pre_vote(self, now: float, out: Output) -> None:
         """Start a pre-vote, which keeps a replica that rejoins the group from disrupting a working leader."""
-        self._follow(now, None, out)
+        self._become_follower(now, None, out)
         if not self._peers:
             with suppress(ReadOnly):
                 self.log.resume_after_applied()
         if not self.log.is_whole:
             return
-        self._ballot = Ballot(self._size, is_trial=True)
+        self._ballot = VoteTally(self._size, is_trial=True)
         log = self.log
-        question = Vote(log.term + 1, log.last, log.term_at(log.last), is_trial=True)
+        question = RequestVote(log.term + 1, log.last, log.term_at(log.last), is_trial=True)
         for peer in self._peers:
             self._send(out, peer, question, log.state_lsn)
-        self._voted(self.me, log.learner > 0, now, out)
+        self._count_vote(self.me, log.learner > 0, now, out)
 
     def _campaign(self, now: float, out: Output, *, is_handover: bool = False) -> None:
         log = self.log
@@ -346,78 +346,80 @@ class Group:
         except ReadOnly:
             self._ballot = None
             return
-        self._follow(now, None, out)
-        self._ballot = Ballot(self._size, is_trial=False)
-        question = Vote(log.term, log.last, log.term_at(log.last), is_handover=is_handover)
+        self._become_follower(now, None, out)
+        self._ballot = VoteTally(self._size, is_trial=False)
+        question = RequestVote(log.term, log.last, log.term_at(log.last), is_handover=is_handover)
         for peer in self._peers:
             self._send(out, peer, question, log.state_lsn)
 
-    def _voted(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
+    def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
-        if self._ballot is not None and self._ballot.is_won_with(voter, is_learner):
+        if self._ballot is not None and self._ballot.add_vote(voter, is_learner):
             if self._ballot.is_trial:
                 self._campaign(now, out)
             else:
-                self._begin_to_lead(now, out)
+                self._become_leader(now, out)
 
-    def _begin_to_lead(self, now: float, out: Output) -> None:
+    def _become_leader(self, now: float, out: Output) -> None:
         self._ballot = None
         lead = Leader(self.log, self._peers, now)
         try:
             self.log.append(lead.start, [lead.term], [b""])
         except ReadOnly:
-            self._wait(now)
+            self._reset_election_timer(now)
             return
         self.lead, self.leader = lead, self.me
         self.leader_changes += 1
         for peer in self._peers:
             self._append_to(peer, out)
 
-    def _follow(self, now: float, leader: NodeIndex | None, out: Output, *, keeps_waiting: bool = False) -> None:
+    def _become_follower(
+        self, now: float, leader: NodeIndex | None, out: Output, *, keeps_waiting: bool = False
+    ) -> None:
         if self.lead is not None:
             self._led_at = self.lead.heard_at(now)
-            out.lost_reads += self.lead.reads()
+            out.lost_reads += self.lead.drain_reads()
             self.lead = None
         self.leader, self._ballot = leader, None
         if not keeps_waiting:
-            self._wait(now)
+            self._reset_election_timer(now)
 
-    def _wait(self, now: float) -> None:
+    def _reset_election_timer(self, now: float) -> None:
         """Choose a randomized election timeout and restart the timer. The first member's timeout is the shortest."""
-        self._patience = self._timing.election * (1 + (self._rank + self._random.random()) / self._size)
-        self._stand_at = now + self._patience
+        self._election_timeout = self._timing.election * (1 + (self._rank + self._random.random()) / self._size)
+        self._election_at = now + self._election_timeout
 
     # ── leader ──
 
-    def _admit_others(self, lead: Leader, now: float, out: Output) -> None:
+    def _promote_learners(self, lead: Leader, now: float, out: Output) -> None:
         """Append an empty entry whose commit promotes the new learners. See :meth:`.Follower.is_promoted`."""
-        if self.takes_proposals(now) and (newcomers := lead.newcomers()):
+        if self.accepts_proposals(now) and (newcomers := lead.new_learners()):
             with suppress(ReadOnly):
                 index = self.propose([b""], out)
                 for follower in newcomers:
                     follower.admitted_by = index
 
-    def _tally(self, out: Output) -> None:
+    def _advance_commit_and_reads(self, out: Output) -> None:
         """Advance the commit index and confirm reads according to the responses of a quorum."""
         lead = self.lead
         if lead is None:
             return
         if self.commit < self.log.last:
-            self._committed(lead.committed(), out)
+            self._commit_to(lead.quorum_commit_index(), out)
         if 0 < self.log.learner == lead.learner and self.commit >= lead.start:
             with suppress(ReadOnly):
-                self.log.admit()
+                self.log.promote()
         if lead.has_reads and self.commit >= lead.start and (tokens := lead.confirmed_reads()):
             self.confirmed.append((self.commit, tokens))
             self.applied(out)
-            self._offer(out)
+            self._report_applicable(out)
 
-    def _committed(self, index: int, out: Output) -> None:
+    def _commit_to(self, index: int, out: Output) -> None:
         if index > self.commit:
             self.commit = index
-            self._offer(out)
+            self._report_applicable(out)
 
-    def _offer(self, out: Output) -> None:
+    def _report_applicable(self, out: Output) -> None:
         """Report that entries can be applied. The report is repeated, because a full disk can fail or undo an apply."""
         if self.applicable > self.log.applied:
             out.advanced[self.number] = None

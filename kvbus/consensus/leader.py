@@ -8,17 +8,17 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import AT_ONCE, Append, AppendAnswer, Heartbeat, Message, Outgoing, Output
-from kvbus.consensus.quorum import reached
+from kvbus.consensus.messages import AT_ONCE, AppendEntries, AppendResponse, Heartbeat, Message, Outgoing, Output
+from kvbus.consensus.quorum import quorum_value
 from kvbus.core.periods import next_period
 from kvbus.core.types import NodeIndex
 
-_MOST_BYTES = 1 << 20
+_MAX_APPEND_BYTES = 1 << 20
 """The maximum total size of the entries in one message. A larger entry is sent in a message of its own."""
-_MOST_ENTRIES = 1024
-_MOST_UNANSWERED = 8192
+_MAX_APPEND_ENTRIES = 1024
+_MAX_IN_FLIGHT_ENTRIES = 8192
 """The maximum number of unacknowledged entries in flight to one follower."""
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.2, 5.0
+_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.2, 5.0
 """The bounds of the backoff, in seconds, before entries that a follower has not accepted are sent again."""
 
 
@@ -76,20 +76,20 @@ class Follower:
         self.heard_at = now
         self.again_at = self.pause = 0.0
 
-    def most_from(self, first: int) -> int:
+    def send_limit(self, first: int) -> int:
         """Return how many entries from ``first`` may be sent now. A retransmission is limited to at most one."""
         if self.match < self.tried < first:
-            return _MOST_ENTRIES
+            return _MAX_APPEND_ENTRIES
         if first != self.tried:
-            most, self.tried, self.pause = _MOST_ENTRIES, first, _SHORTEST_PAUSE
+            most, self.tried, self.pause = _MAX_APPEND_ENTRIES, first, _MIN_BACKOFF_SECONDS
         elif self.heard_at < self.again_at:
             return 0
         else:
-            most, self.pause = 1, min(2 * self.pause, _LONGEST_PAUSE)
+            most, self.pause = 1, min(2 * self.pause, _MAX_BACKOFF_SECONDS)
         self.again_at = self.heard_at + self.pause
         return most
 
-    def is_in(self, known: int) -> bool:
+    def is_promoted(self, known: int) -> bool:
         """Return whether the learner is promoted to a voter once it knows the commit index ``known``."""
         return 0 < self.admitted_by <= known
 
@@ -112,28 +112,28 @@ class Leader:
         self.round = 0
         self.beat_at = self.since = now
         # The earliest time for the next scheduled heartbeat, and the contents of the previous one.
-        self._soon = now
-        self._told: object = None
+        self._earliest_heartbeat_at = now
+        self._last_heartbeat: object = None
         # During a leader transfer the leader accepts no proposals, so that the target can catch up.
-        self.pauses_until = now
-        self.successor: NodeIndex | None = None
+        self.transfer_deadline = now
+        self.transfer_target: NodeIndex | None = None
         # The pending reads, each with the heartbeat round that must confirm it. New reads need a new round.
         self._reads: deque[tuple[int, object]] = deque()
         self.has_new_reads = False
 
-    def renew(self, peers: Sequence[NodeIndex], now: float) -> None:
+    def set_followers(self, peers: Sequence[NodeIndex], now: float) -> None:
         """Change the set of followers. The log of a new follower is unknown and must be probed."""
         known = self.followers
         self.followers = {peer: known.get(peer) or Follower(self._log.last + 1, now) for peer in peers}
-        if self.successor not in self.followers:
-            self.successor = None
+        if self.transfer_target not in self.followers:
+            self.transfer_target = None
 
     def read(self, token: object) -> None:
         """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""
         self._reads.append((self.round + 1, token))
         self.has_new_reads = True
 
-    def reads(self) -> list[object]:
+    def drain_reads(self) -> list[object]:
         """Remove all pending reads and return their tokens."""
         tokens = [token for _, token in self._reads]
         self._reads.clear()
@@ -143,7 +143,7 @@ class Leader:
         """Remove the reads that a quorum has confirmed and return their tokens."""
         if not self._reads:
             return []
-        confirmed = reached([self.round, *[each.round for each in self.followers.values()]], self._learners())
+        confirmed = quorum_value([self.round, *[each.round for each in self.followers.values()]], self._learners())
         tokens: list[object] = []
         while self._reads and self._reads[0][0] <= confirmed:
             tokens.append(self._reads.popleft()[1])
@@ -154,18 +154,20 @@ class Leader:
         """Whether any reads are waiting for confirmation."""
         return bool(self._reads)
 
-    def beat(self, now: float, timing: Timing, commit: int) -> list[tuple[NodeIndex, Heartbeat]]:
+    def start_heartbeat_round(self, now: float, timing: Timing, commit: int) -> list[tuple[NodeIndex, Heartbeat]]:
         """Start a heartbeat round, trim the entries that no replica needs, and return each follower's heartbeat.
 
         A round that is started for reads does not postpone the next scheduled heartbeat.
         """
-        dispensable = self.dispensable()
-        self._log.let_go(dispensable)
+        dispensable = self.trimmable_index()
+        self._log.trim_if_worthwhile(dispensable)
         if now >= self.beat_at:
             told = commit, dispensable, [(each.match, each.learner) for each in self.followers.values()]
-            is_quiet = told == self._told and all(each.match == self._log.last for each in self.followers.values())
-            self._soon, self._told = now + timing.heartbeat, told
-            self.beat_at = next_period(now, timing.quiet) if is_quiet else self._soon
+            is_quiet = told == self._last_heartbeat and all(
+                each.match == self._log.last for each in self.followers.values()
+            )
+            self._earliest_heartbeat_at, self._last_heartbeat = now + timing.heartbeat, told
+            self.beat_at = next_period(now, timing.quiet) if is_quiet else self._earliest_heartbeat_at
         self.round += 1
         self.has_new_reads = False
         beats: list[tuple[NodeIndex, Heartbeat]] = []
@@ -173,51 +175,51 @@ class Leader:
             known = min(commit, follower.match)
             # A delayed response from before the follower's start can make it look promoted, so every heartbeat repeats
             # the promotion.
-            admitted = follower.start if follower.is_in(known) else 0
+            admitted = follower.start if follower.is_promoted(known) else 0
             beats.append((peer, Heartbeat(self.term, self.round, known, dispensable, admitted)))
         return beats
 
-    def dispensable(self) -> int:
+    def trimmable_index(self) -> int:
         """Return the index up to which every replica has the entries or the leader has already trimmed them."""
         everywhere = min([self._log.durable, *(each.match for each in self.followers.values())])
         return max(everywhere, self._log.first - 1)
 
-    def committed(self) -> int:
+    def quorum_commit_index(self) -> int:
         """Return the highest index that is durable on a quorum, or 0 if that entry is from an earlier term."""
         matches, learners = [self._log.durable], [self._log.learner > 0]
         for each in self.followers.values():
             matches.append(each.match)
             learners.append(each.learner > 0)
-        index = reached(matches, learners)
+        index = quorum_value(matches, learners)
         return index if index >= self.start else 0
 
     def heard_at(self, now: float) -> float:
         """Return the latest time since which a quorum has responded. The leader counts as responding at ``now``."""
-        return reached([now, *[each.heard_at for each in self.followers.values()]], self._learners())
+        return quorum_value([now, *[each.heard_at for each in self.followers.values()]], self._learners())
 
-    def hears(self, peer: NodeIndex, learner: int, now: float) -> bool:
+    def record_response(self, peer: NodeIndex, learner: int, now: float) -> bool:
         """Record a response from ``peer``. Return False if it is stale, such as one from before a learner's start."""
         follower = self.followers[peer]
         if learner != follower.learner:
             if learner > follower.start:
                 self.followers[peer] = follower = Follower(self._log.last + 1, now, learner)
-            elif learner or not follower.is_in(follower.match):
+            elif learner or not follower.is_promoted(follower.match):
                 return False
             follower.learner = learner
         follower.heard_at = now
         return True
 
-    def is_close(self, peer: NodeIndex) -> bool:
+    def is_nearly_caught_up(self, peer: NodeIndex) -> bool:
         """Return whether ``peer`` is a voter that is missing only entries that are in flight."""
         follower = self.followers[peer]
         behind = self._log.last - follower.match
-        return not follower.learner and (not behind or (behind <= _MOST_ENTRIES and not follower.is_probed))
+        return not follower.learner and (not behind or (behind <= _MAX_APPEND_ENTRIES and not follower.is_probed))
 
-    def newcomers(self) -> list[Follower]:
+    def new_learners(self) -> list[Follower]:
         """Return the learners for which no promotion entry has been appended yet."""
         return [each for each in self.followers.values() if each.learner and not each.admitted_by]
 
-    def answered(self, peer: NodeIndex, answer: AppendAnswer) -> None:
+    def handle_append_response(self, peer: NodeIndex, answer: AppendResponse) -> None:
         """Update a follower's progress from its AppendEntries response in this term."""
         follower = self.followers[peer]
         if answer.is_accepted:
@@ -235,7 +237,7 @@ class Leader:
             follower.next = hint + 1
             follower.is_probed = True
 
-    def begin_again(self, peer: NodeIndex) -> None:
+    def restart_probing(self, peer: NodeIndex) -> None:
         """Return ``peer`` to the probing state, because the messages in flight to it may be lost."""
         follower = self.followers[peer]
         # If the follower has accepted nothing in this term, probe from the end of the log, because the first entries
@@ -246,14 +248,18 @@ class Leader:
 
     def replicate(self, group: int, first: int, entry: bytes, commit: int, out: Output) -> None:
         """Send the newly appended entries, which start with ``entry`` at ``first``, and end a quiet period."""
-        if self._soon < self.beat_at:
-            self.beat_at = self._soon
+        if self._earliest_heartbeat_at < self.beat_at:
+            self.beat_at = self._earliest_heartbeat_at
         # Usually there is one new entry and the followers have all others, so they share one message.
-        alone = Append(self.term, first - 1, self.term, (self.term,), (entry,), commit)
+        alone = AppendEntries(self.term, first - 1, self.term, (self.term,), (entry,), commit)
         for peer, follower in self.followers.items():
             if follower.is_probed:
                 continue
-            if follower.next == first == self._log.last and not self._is_far(follower) and follower.most_from(first):
+            if (
+                follower.next == first == self._log.last
+                and not self._is_lagging(follower)
+                and follower.send_limit(first)
+            ):
                 follower.next += 1
                 out.messages.append(Outgoing(group, peer, alone, AT_ONCE))
             else:
@@ -266,9 +272,9 @@ class Leader:
         elif (message := self.next_append(peer, commit, even_empty=even_empty)) is not None:
             out.messages.append(Outgoing(group, peer, message, AT_ONCE))
 
-    def _is_far(self, follower: Follower) -> bool:
+    def _is_lagging(self, follower: Follower) -> bool:
         # Pipelining requires that unacknowledged entries are still in the log, so that they can be sent again.
-        return follower.next - follower.match > _MOST_UNANSWERED or follower.match + 1 < self._log.first
+        return follower.next - follower.match > _MAX_IN_FLIGHT_ENTRIES or follower.match + 1 < self._log.first
 
     def next_append(self, peer: NodeIndex, commit: int, *, even_empty: bool = False) -> Message | None:
         """Return the next AppendEntries message for ``peer``, or None if there is nothing to send.
@@ -279,17 +285,17 @@ class Leader:
         first = follower.next
         if first < log.first:
             return None
-        if first > log.last or (self._is_far(follower) and not follower.is_probed):
+        if first > log.last or (self._is_lagging(follower) and not follower.is_probed):
             if not even_empty:
                 return None
             entries: list[bytes] = []
-        elif most := follower.most_from(first):
+        elif most := follower.send_limit(first):
             entries = log.entries(first, min(log.last, first + most - 1))
         else:
             return None
-        if sum(map(len, entries)) > _MOST_BYTES:
+        if sum(map(len, entries)) > _MAX_APPEND_BYTES:
             ends = accumulate(map(len, entries))
-            entries = entries[: max(1, sum(end <= _MOST_BYTES for end in ends))]
+            entries = entries[: max(1, sum(end <= _MAX_APPEND_BYTES for end in ends))]
         if first > self.start:
             # These entries and the preceding one are all from the current term.
             previous_term, terms = self.term, (self.term,) * len(entries)
@@ -298,7 +304,7 @@ class Leader:
             terms = tuple([log.term_at(index) for index in range(first, first + len(entries))])
         if not follower.is_probed:
             follower.next += len(entries)
-        return Append(self.term, first - 1, previous_term, terms, tuple(entries), commit)
+        return AppendEntries(self.term, first - 1, previous_term, terms, tuple(entries), commit)
 
     def _learners(self) -> list[bool]:
         return [self._log.learner > 0, *[each.learner > 0 for each in self.followers.values()]]

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 
-from kvbus.consensus.messages import Vote
+from kvbus.consensus.messages import RequestVote
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import HardState, RaftLog
@@ -77,7 +77,7 @@ class GroupLog:
         """Whether this replica has taken part in its group since the takeover ``place``, even if only as a learner."""
         return self._log.hard_state(_TAKEOVERS | self._group) == HardState(1, self._place)
 
-    def note_takeover(self) -> None:
+    def record_takeover(self) -> None:
         """Record that the source's term and vote are obsolete, because this replica takes part from now on.
 
         Raises:
@@ -97,15 +97,15 @@ class GroupLog:
             self.reload()
             self.state_lsn = after
 
-    def admit(self) -> None:
+    def promote(self) -> None:
         """Promote this replica to a voter, because none of the state that it may have lost matters any more.
 
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
         """
-        self._mark()
+        self._mark_as_voter()
 
-    def _mark(self) -> Lsn:
+    def _mark_as_voter(self) -> Lsn:
         after = self._log.save_hard_state(_VOTERS | self._group, HardState(1, self._place))
         self.learner = 0
         return after
@@ -115,7 +115,7 @@ class GroupLog:
             self._start += 1
             self.learner = self._start
 
-    def lose_votes(self) -> None:
+    def demote(self) -> None:
         """Demote this replica to a learner, because it may have lost votes and entries.
 
         Raises:
@@ -145,7 +145,7 @@ class GroupLog:
         if self.last:
             # Its acknowledgements are now invalid, so it needs a new number even if it was already a learner.
             self.learner = 0
-        self.lose_votes()
+        self.demote()
         self._log.forget(self._group)
         after = self._log.save_hard_state(self._group, HardState(self.term, self.vote))
         self.reload()
@@ -167,7 +167,7 @@ class GroupLog:
         self.clear()
         after = self._log.trim(self._group, index, term)
         if is_voter:
-            after = self._mark()
+            after = self._mark_as_voter()
         self.reload()
         self.state_lsn = after
 
@@ -190,7 +190,7 @@ class GroupLog:
         self.state_lsn = self._log.save_hard_state(self._group, HardState(term, vote))
         self.term, self.vote = term, vote
 
-    def votes_for(self, candidate: NodeIndex, question: Vote) -> bool:
+    def grant_vote(self, candidate: NodeIndex, question: RequestVote) -> bool:
         """Return whether to vote for ``candidate``. Persist the term and the vote unless this is a pre-vote.
 
         Raises:
@@ -261,7 +261,7 @@ class GroupLog:
             hint -= 1
         return hint
 
-    def take(self, previous: int, terms: Sequence[int], entries: Sequence[bytes], commit: int) -> None:
+    def append_from_leader(self, previous: int, terms: Sequence[int], entries: Sequence[bytes], commit: int) -> None:
         """Append a leader's entries after index ``previous``. The log is truncated only if an entry conflicts.
 
         Raises:
@@ -306,7 +306,7 @@ class GroupLog:
         """The index up to which entries are applied and no transfer needs them."""
         return min([self.applied, *(index for index, _ in self.pins.values())])
 
-    def let_go(self, dispensable: int) -> None:
+    def trim_if_worthwhile(self, dispensable: int) -> None:
         """Trim the entries up to ``dispensable``, which no replica needs, once they are numerous or large enough."""
         enough = self.first + (_TRIMMED_ENTRIES if self.size_bytes < _TRIMMED_BYTES else 0)
         if dispensable >= enough and (index := min(dispensable, self.unpinned)) >= enough:
@@ -314,7 +314,7 @@ class GroupLog:
             with suppress(ReadOnly):
                 self.trim(index)
 
-    def halve(self, limit: int) -> None:
+    def trim_older_half(self, limit: int) -> None:
         """Trim the older half of the entries by size, but none after ``limit``, which must be applied.
 
         Raises:

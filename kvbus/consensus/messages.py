@@ -13,7 +13,7 @@ from kvbus.core.types import Lsn, NodeIndex
 AT_ONCE = Lsn(0)
 
 
-class Vote(NamedTuple):
+class RequestVote(NamedTuple):
     """A request for a vote in ``term``.
 
     Attributes:
@@ -28,7 +28,7 @@ class Vote(NamedTuple):
     is_handover: bool = False
 
 
-class VoteAnswer(NamedTuple):
+class VoteResponse(NamedTuple):
     """The response to RequestVote. ``term`` is the requested term if the vote is granted, else the sender's term."""
 
     term: int
@@ -37,7 +37,7 @@ class VoteAnswer(NamedTuple):
     learner: int = 0
 
 
-class Append(NamedTuple):
+class AppendEntries(NamedTuple):
     """The entries that follow ``previous_index``. A message without entries only checks that the logs match there."""
 
     term: int
@@ -48,7 +48,7 @@ class Append(NamedTuple):
     commit: int
 
 
-class AppendAnswer(NamedTuple):
+class AppendResponse(NamedTuple):
     """The response to AppendEntries.
 
     If the append was accepted, the follower's log durably matches the leader's up to ``at``. If it was rejected, ``at``
@@ -80,7 +80,7 @@ class Heartbeat(NamedTuple):
     admitted: int = 0
 
 
-class HeartbeatAnswer(NamedTuple):
+class HeartbeatResponse(NamedTuple):
     """An acknowledgement that the sender recognized the leader of ``term`` in heartbeat round ``round``."""
 
     term: int
@@ -88,13 +88,15 @@ class HeartbeatAnswer(NamedTuple):
     learner: int = 0
 
 
-class TakeOver(NamedTuple):
+class TimeoutNow(NamedTuple):
     """The leader's request that the target of a leader transfer start an election immediately."""
 
     term: int
 
 
-Message: TypeAlias = Vote | VoteAnswer | Append | AppendAnswer | Heartbeat | HeartbeatAnswer | TakeOver
+Message: TypeAlias = (
+    RequestVote | VoteResponse | AppendEntries | AppendResponse | Heartbeat | HeartbeatResponse | TimeoutNow
+)
 
 
 class Outgoing(NamedTuple):

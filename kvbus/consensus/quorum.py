@@ -13,7 +13,7 @@ from typing import TypeVar
 _Number = TypeVar("_Number", int, float)
 
 
-def reached(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
+def quorum_value(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
     """Return the highest value that a quorum has reached. Both arguments have one item per member."""
     needed = len(values) // 2
     if True not in learners:
@@ -23,7 +23,7 @@ def reached(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
     return max(everywhere, voters[needed]) if len(voters) > needed else everywhere
 
 
-class Ballot:
+class VoteTally:
     """The votes that a candidate has received in an election, or in a pre-vote, which changes no terms."""
 
     def __init__(self, members: int, *, is_trial: bool) -> None:
@@ -32,7 +32,7 @@ class Ballot:
         # Whether each member that granted its vote is a learner, by short id.
         self._given: dict[int, bool] = {}
 
-    def is_won_with(self, member: int, is_learner: bool) -> bool:
+    def add_vote(self, member: int, is_learner: bool) -> bool:
         """Count a member's vote, and return whether the candidate now has a quorum."""
         self._given[member] = is_learner
         voters = sum(not each for each in self._given.values())

@@ -69,7 +69,7 @@ class ExpiringValues:
         Returns:
             The value of each key, in order, with None for a key that is not cached.
         """
-        return list(map(_value, self._client.get_many(self._whole(keys), raise_on_error=True)))
+        return list(map(_value, self._client.get_many(self._prefixed(keys), raise_on_error=True)))
 
     def set(self, key: str, value: bytes, ttl_ms: int | None) -> None:
         """Store a value, replacing any existing one.
@@ -83,7 +83,7 @@ class ExpiringValues:
             TooLarge: The value is too large. The previous value is deleted, because it is out of date.
         """
         try:
-            _once_or_twice(lambda: self._client.put(self._prefix + key, value, ttl_ms=ttl_ms))
+            _retry_on_timeout(lambda: self._client.put(self._prefix + key, value, ttl_ms=ttl_ms))
         except TooLarge:
             self._client.delete(self._prefix + key)
             raise
@@ -120,7 +120,7 @@ class ExpiringValues:
             return value
 
         try:
-            _once_or_twice(lambda: self.modify(key, first, ttl_ms))
+            _retry_on_timeout(lambda: self.modify(key, first, ttl_ms))
         except Present:
             return False
         return True
@@ -176,18 +176,18 @@ class ExpiringValues:
         Args:
             keys: The cache keys.
         """
-        whole = self._whole(keys)
-        _once_or_twice(lambda: self._client.delete_many(whole, raise_on_error=True))
+        whole = self._prefixed(keys)
+        _retry_on_timeout(lambda: self._client.delete_many(whole, raise_on_error=True))
 
     def clear(self) -> None:
         """Delete all values whose keys start with the prefix."""
         self._client.delete_many([entry.key for entry in self._client.scan(self._prefix)], raise_on_error=True)
 
-    def _whole(self, keys: Iterable[str]) -> list[str]:
+    def _prefixed(self, keys: Iterable[str]) -> list[str]:
         return [self._prefix + key for key in keys]
 
 
-def _once_or_twice(write: Callable[[], Result]) -> Result:
+def _retry_on_timeout(write: Callable[[], Result]) -> Result:
     """Call ``write``, and retry once after a timeout, which usually means that a node failed during the write."""
     try:
         return write()

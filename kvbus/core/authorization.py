@@ -9,12 +9,12 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unauthorized
 
 # Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
-_ANYBODY = frozenset({"hello", "ping", "topology", "stats", "admin.faults"})
-_READS = _ANYBODY | {"get", "mget", "scan", "watch"}
+_OPEN_OPERATIONS = frozenset({"hello", "ping", "topology", "stats", "admin.faults"})
+_READS = _OPEN_OPERATIONS | {"get", "mget", "scan", "watch"}
 _WRITES = _READS | {"put", "mput", "delete", "cas", "incr", "update"}
 ROLES: Mapping[str, Collection[str]] = MappingProxyType({"read": _READS, "write": _WRITES, "admin": _WRITES})
 """The operations that each role permits. The admin role also permits every operation that starts with ``admin.``."""
-_SHOWN = 64
+_MAX_SHOWN_CHARACTERS = 64
 WITHDRAWN = "withdrawn"
 """The ``cause`` of a rejection for revoked credentials. Reconnecting with newer credentials may succeed."""
 
@@ -38,15 +38,17 @@ class Grant:
         """
         if op not in self._operations and not (self.role == "admin" and op.startswith("admin.")):
             needed = next((role for role in ("read", "write") if op in ROLES[role]), "admin")
-            raise Unauthorized(f"{self.name} has the role {self.role}, and {op[:_SHOWN]} needs {needed}")
-        if self.keyspaces is not None and op not in _ANYBODY:
+            raise Unauthorized(f"{self.name} has the role {self.role}, and {op[:_MAX_SHOWN_CHARACTERS]} needs {needed}")
+        if self.keyspaces is not None and op not in _OPEN_OPERATIONS:
             keyspace = fields.get("ks", DEFAULT_KEYSPACE)
             if keyspace not in self.keyspaces:
                 allowed = ", ".join(self.keyspaces)
-                raise Unauthorized(f"{self.name} may use {allowed}, not the keyspace {str(keyspace)[:_SHOWN]!r}")
+                raise Unauthorized(
+                    f"{self.name} may use {allowed}, not the keyspace {str(keyspace)[:_MAX_SHOWN_CHARACTERS]!r}"
+                )
 
 
-class Withdrawn(Grant):
+class RevokedGrant(Grant):
     """The permissions of a client whose credentials were revoked while it was connected."""
 
     def __init__(self) -> None:

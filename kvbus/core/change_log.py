@@ -6,8 +6,8 @@ from collections import OrderedDict
 from collections.abc import Container, Iterable
 from itertools import takewhile
 
-_MOST_KEYS = 65_536
-_MOST_BYTES = 16 << 20
+_MAX_KEYS = 65_536
+_MAX_BYTES = 16 << 20
 
 
 class ChangeLog:
@@ -43,7 +43,7 @@ class ChangeLog:
             else:
                 self._bytes += len(key)
             numbers[key] = self.last
-        while len(numbers) > _MOST_KEYS or self._bytes > _MOST_BYTES:
+        while len(numbers) > _MAX_KEYS or self._bytes > _MAX_BYTES:
             key, self._known_after = numbers.popitem(last=False)
             self._bytes -= len(key)
 

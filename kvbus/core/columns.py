@@ -43,7 +43,7 @@ def pack_full_column(items: Sequence[bytes]) -> bytes:
     count = len(items)
     if count == 1:
         return _ONE_HEAD.pack(1, len(items[0])) + items[0]
-    return _numbers(count + 1).pack(count, *map(len, items)) + b"".join(items)
+    return _u32_layout(count + 1).pack(count, *map(len, items)) + b"".join(items)
 
 
 def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int]:
@@ -87,7 +87,7 @@ def _unpack_lengths(data: bytes, offset: int) -> tuple[tuple[int, ...], int]:
     try:
         (count,) = _COUNT.unpack_from(data, offset)
         start = offset + _COUNT_BYTES
-        return _numbers(count).unpack_from(data, start), start + 4 * count
+        return _u32_layout(count).unpack_from(data, start), start + 4 * count
     except struct_error as error:
         raise ColumnError(f"column at {offset} is cut short") from error
 
@@ -106,7 +106,7 @@ def _unpack_present(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[
 
 
 @lru_cache(maxsize=2048)
-def _numbers(count: int) -> Struct:
+def _u32_layout(count: int) -> Struct:
     """Return the layout of ``count`` u32 values. The cache of ``struct`` is cleared whenever it has 100 entries."""
     return Struct(f"<{count}I")
 

@@ -14,7 +14,7 @@ _DIGEST_BYTES = 8
 _AFTER_ALL_KEYS = b"\xff" * 2048
 
 
-def copy_digests(engine: Engine, topology: Topology, node: NodeIndex, keyspace: Keyspace) -> dict[int, str]:
+def replica_digests(engine: Engine, topology: Topology, node: NodeIndex, keyspace: Keyspace) -> dict[int, str]:
     """Read every partition of ``keyspace`` that ``node`` owns, and return the hexadecimal digest of each.
 
     Raises:

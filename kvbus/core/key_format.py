@@ -25,10 +25,10 @@ def engine_key_text(key: bytes, most: int | None = None) -> str:
 
 def escaped(data: bytes) -> str:
     r"""Decode bytes unambiguously, with ``\xNN`` for invalid UTF-8 and ``\\`` for a backslash."""
-    return "".join(map(_shown, data.decode("utf-8", "surrogateescape")))
+    return "".join(map(_escape_character, data.decode("utf-8", "surrogateescape")))
 
 
-def _shown(character: str) -> str:
+def _escape_character(character: str) -> str:
     if "\udc80" <= character <= "\udcff":
         return f"\\x{ord(character) - 0xDC00:02x}"
     if character == "\\":

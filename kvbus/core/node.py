@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from kvbus.core.digests import copy_digests
+from kvbus.core.digests import replica_digests
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
@@ -24,7 +24,7 @@ from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.membership import KINDS, Membership
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import WATCH, Watches
@@ -37,7 +37,7 @@ STOP_JOB = "stop"
 """The job in the first tick after ``Node.stopping`` is set. From then on, modes count their handoffs as pending."""
 REPAIR_NOW = "repair now"
 """The job that ``admin.repair`` passes to the modes."""
-_ALONE_SECONDS = 2.0
+_STARTUP_WAIT_SECONDS = 2.0
 """How long a starting node waits for links to all other members before it serves clients without them."""
 
 
@@ -104,7 +104,7 @@ class Node:
         self.stopping = self._is_closed = False
         # True until the first links are up. Without peers, the node could report keys as absent that others have.
         self.starting = True
-        self._alone_at = inf
+        self._startup_deadline = inf
         self._held_requests: list[RequestColumns] = []
         self._held_scans: list[ScanRequest] = []
         self._held = held
@@ -115,23 +115,23 @@ class Node:
         # Why a kind of operation is refused. It is empty unless a connected member runs an older version.
         self._unsupported: dict[str, str] = {}
         self._open = open_keyspace
-        self._tells_digests = tells_digests
+        self._serves_digests = tells_digests
         self._frame_modes = frame_modes
         self._mode_of = {name: keyspace.mode for name, keyspace in keyspaces.items()}
-        self._only = next(iter(modes.values())) if len(modes) == 1 else None
+        self._single_mode = next(iter(modes.values())) if len(modes) == 1 else None
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Process one tick and add the resulting effects to ``out``."""
         for peer, is_up in tick.links:
             self.links.set(peer, is_up)
             if is_up:
-                self.gossip.met(peer)
+                self.gossip.record_link_up(peer)
         if tick.has_left:
             self.links.left()
         for reason in tick.fences:
             self.links.fenced(reason)
         if tick.links or tick.reached_by or tick.is_filling:
-            self._readiness.take(tick)
+            self._readiness.record_handshakes(tick)
             if self._gate is not None:
                 self._unsupported = self._gate.refused_operations()
         is_about_members = bool(tick.links or tick.jobs)
@@ -155,16 +155,16 @@ class Node:
                 self._open_keyspaces(out)
             for member in range(count, len(self.topology.members)):
                 # A new member gets the full number of rounds before it is suspected.
-                self.gossip.met(NodeIndex(member))
+                self.gossip.record_link_up(NodeIndex(member))
         tick.fell_silent = self.links.look_ahead(tick.now)
         if tick.jobs or tick.gossip:
-            self._gossip_about_members(tick, out)
+            self._step_gossip(tick, out)
         tick.is_stopping = self.stopping
         if self._held is not None:
-            self._held.look(tick.now, out)
+            self._held.expire(tick.now, out)
         self._serve(tick, out)
         if out.replies and self._held is not None:
-            self._begin_held(self._held, tick, out)
+            self._start_held_operations(self._held, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or bool(self.links.rejected_reason), out)
         if not (self._readiness.is_address_confirmed or self.starting):
@@ -182,38 +182,38 @@ class Node:
             if self.keyspaces.get(keyspace.name) != keyspace and self._open is not None:
                 out.new_jobs |= self._open(keyspace)
                 self._mode_of[keyspace.name] = keyspace.mode
-                self._only = next(iter(self.modes.values())) if len(self.modes) == 1 else None
+                self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
 
     def _serve(self, tick: Tick, out: Effects) -> None:
         for request in tick.node_requests:
-            self._answer(request, tick, out)
+            self._handle_node_request(request, tick, out)
         if self.starting:
-            self._hold(tick, out)
+            self._hold_during_startup(tick, out)
         if self.stopping or self._is_closed or self.links.rejected_reason:
-            self._refuse(tick, out)
+            self._reject_requests(tick, out)
         if self._unsupported:
-            self._refuse_unsupported(tick, out)
-        if self._only is not None:
-            self._only.step(tick, out)
+            self._reject_unsupported(tick, out)
+        if self._single_mode is not None:
+            self._single_mode.step(tick, out)
             return
         for name, part in self._split(tick).items():
             self.modes[name].step(part, out)
 
-    def _begin_held(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
+    def _start_held_operations(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
         """Start the operations that waited for this step's replies, repeating while new replies release more."""
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
-            if requests := held.next(answered, tick.now):
+            if requests := held.release(answered, tick.now):
                 following = Tick(tick.now, tick.wall_ms)
                 following.requests, following.is_stopping = requests, tick.is_stopping
                 self._serve(following, out)
 
-    def _gossip_about_members(self, tick: Tick, out: Effects) -> None:
+    def _step_gossip(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)
         # A process that no peer accepts must not send heartbeats in the member's name.
         if GOSSIP_JOB in tick.jobs and not self.links.rejected_reason:
-            out.published += self.gossip.spread(self.topology, self.links.reachable())
+            out.published += self.gossip.run_round(self.topology, self.links.reachable())
 
     def pending(self) -> int:
         """Return the number of client operations in flight in all modes."""
@@ -268,7 +268,7 @@ class Node:
         found["bad_requests_total"] = self.metrics.bad_requests_total
         found["damaged_reads_total"] = self.metrics.damaged_reads_total
         found["topology_epoch"] = self.topology.epoch
-        found["moving_replicas"] = len(moving(self.topology.state))
+        found["moving_replicas"] = len(pending_moves(self.topology.state))
         if self._membership is not None:
             found |= self._membership.stats()
         return found
@@ -294,58 +294,58 @@ class Node:
                 parts[owner].frames.append((peer, frame))
         return parts
 
-    def _hold(self, tick: Tick, out: Effects) -> None:
+    def _hold_during_startup(self, tick: Tick, out: Effects) -> None:
         """Queue client requests until this node is connected to all other members or the start-up wait times out."""
-        self._alone_at = min(self._alone_at, tick.now + _ALONE_SECONDS)
+        self._startup_deadline = min(self._startup_deadline, tick.now + _STARTUP_WAIT_SECONDS)
         self.starting = (
-            tick.now < self._alone_at
+            tick.now < self._startup_deadline
             and self.topology.living & ~self.links.reachable() != 0
             and not (self.stopping or self.links.rejected_reason)
         )
         requests, scans = self._held_requests + tick.requests, self._held_scans + tick.scans
         if self.starting:
             self._held_requests, self._held_scans, tick.requests, tick.scans = requests, scans, [], []
-            out.wake(self._alone_at)
+            out.wake(self._startup_deadline)
         else:
             self._held_requests, self._held_scans, tick.requests, tick.scans = [], [], requests, scans
 
-    def _refuse(self, tick: Tick, out: Effects) -> None:
+    def _reject_requests(self, tick: Tick, out: Effects) -> None:
         reason = "the node is stopping" if self.stopping else "the node is leaving the cluster"
         if self.links.rejected_reason:
             reason = f"no other member has accepted this node ({self.links.rejected_reason})"
         error = ShuttingDown(f"{reason}; try another node")
         for columns in tick.requests:
-            _refuse_columns(columns, error, out)
+            _reject_columns(columns, error, out)
         for scan in tick.scans:
             out.fail(scan.call, error)
         tick.requests, tick.scans = [], []
 
-    def _refuse_unsupported(self, tick: Tick, out: Effects) -> None:
+    def _reject_unsupported(self, tick: Tick, out: Effects) -> None:
         for columns in tick.requests:
             if reason := self._unsupported.get(columns.kind):
-                _refuse_columns(columns, Unsupported(reason), out)
+                _reject_columns(columns, Unsupported(reason), out)
         tick.requests = [columns for columns in tick.requests if columns.kind not in self._unsupported]
 
-    def _answer(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
+    def _handle_node_request(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         call = request.call
         if call.op in link_rules.OPERATIONS:
             out.fault_requests.append(request)
             return
         try:
             if call.op in MEMBER_OPERATIONS and self._membership is not None:
-                self._membership.ask(call, request.fields, tick.now)
+                self._membership.request_change(call, request.fields, tick.now)
                 out.wake(tick.now)
                 return
             if call.op == WATCH and self._watches is not None:
-                tick.scans += self._watches.ask(request, self.lacks_data(), tick.now, out)
+                tick.scans += self._watches.handle(request, self.lacks_data(), tick.now, out)
                 return
-            call.fields = self._about(call.op, request.fields, tick)
+            call.fields = self._node_reply_fields(call.op, request.fields, tick)
         except ClientError as error:
             out.fail(call, error)
             return
         out.reply(call)
 
-    def _about(self, op: str, fields: Mapping[str, object], tick: Tick) -> dict[str, object]:
+    def _node_reply_fields(self, op: str, fields: Mapping[str, object], tick: Tick) -> dict[str, object]:
         if op == "hello":
             if fields.get("v") != PROTOCOL_VERSION:
                 raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
@@ -368,9 +368,9 @@ class Node:
         if op == "stats":
             return {"stats": self.stats() | {"wall_clock_s": tick.wall_ms // 1000}}
         if op in ("admin.flush", "admin.compact"):
-            return {"stats": self._begin(op)}
+            return {"stats": self._start_maintenance(op)}
         if op == "admin.repair":
-            away = ~self.links.responsive(tick.now) & self._to_repair(fields.get("partition"), tick)
+            away = ~self.links.responsive(tick.now) & self._schedule_repair(fields.get("partition"), tick)
             return {"stats": self.stats(), "unreached": self.topology.names(away)}
         if op == "admin.digests":
             return {"digests": self._digests(str(fields.get("ks", DEFAULT_KEYSPACE)))}
@@ -382,7 +382,7 @@ class Node:
         is_shared = groups < self.topology.partitions
         return {name: groups for name, keyspace in self.keyspaces.items() if keyspace.mode == "cp" and is_shared}
 
-    def _to_repair(self, partition: object, tick: Tick) -> int:
+    def _schedule_repair(self, partition: object, tick: Tick) -> int:
         """Schedule anti-entropy for one partition, or for all if it is None, and return a bit mask of its nodes."""
         if partition is None:
             tick.jobs.append(REPAIR_NOW)
@@ -393,7 +393,7 @@ class Node:
         owners = self.topology.owners[partition]
         return mask_of(owners) if self.identity.me in owners else 0
 
-    def _begin(self, op: str) -> dict[str, int]:
+    def _start_maintenance(self, op: str) -> dict[str, int]:
         """Start a flush or a compaction, and return the engine's statistics from before it started."""
         before = self._engine_stats()
         if op == "admin.flush":
@@ -409,10 +409,10 @@ class Node:
         keyspace = self.keyspaces.get(name)
         if keyspace is None:
             raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(self.keyspaces)}")
-        if not self._tells_digests:
+        if not self._serves_digests:
             raise Unsupported("reading all replicas is only allowed in test clusters; set [faults] enabled = true")
         try:
-            found = copy_digests(self.engine, self.topology, self.identity.me, keyspace)
+            found = replica_digests(self.engine, self.topology, self.identity.me, keyspace)
         except CorruptionError as error:
             raise Corrupt(str(error)) from error
         return {str(partition): digest for partition, digest in found.items()}
@@ -450,7 +450,7 @@ class Node:
         }
 
 
-def _refuse_columns(columns: RequestColumns, error: ClientError, out: Effects) -> None:
+def _reject_columns(columns: RequestColumns, error: ClientError, out: Effects) -> None:
     for call, slot in zip(columns.calls, columns.slots, strict=True):
         if not call.refuse(slot, error):
             continue

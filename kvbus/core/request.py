@@ -20,7 +20,7 @@ DEFAULT_DEADLINE_MS = 5000
 MAX_DEADLINE_MS = 600_000
 DEADLINE_SHARE = 0.9
 """The node times out an operation at this fraction of the client's deadline, so that the reply arrives in time."""
-_BEHIND_PARTITIONS = 1 << 16
+_AFTER_ALL_PARTITIONS = 1 << 16
 
 
 class Options(NamedTuple):
@@ -85,7 +85,7 @@ class PeerOrigin(NamedTuple):
     batch: int
 
 
-_NOTHING: list[bytes] = []
+_NO_VALUES: list[bytes] = []
 """The placeholder for a read without a result. It can be shared because slots are replaced and never appended to."""
 
 
@@ -142,7 +142,7 @@ class Call:
         self.token_name = token_name
         self.remaining = count
         self.tokens: list[bytes | int | None] = [None] * count
-        self.values: list[list[bytes]] = [_NOTHING] * count if kind == "get" else []
+        self.values: list[list[bytes]] = [_NO_VALUES] * count if kind == "get" else []
         self.errors: list[tuple[int, ClientError]] = []
         self.error: ClientError | None = None
         self.degraded = False
@@ -260,7 +260,7 @@ class ScanRequest:
         if self.partitions is None:
             return first
         place = bisect_left(self.partitions, first)
-        return self.partitions[place] if place < len(self.partitions) else _BEHIND_PARTITIONS
+        return self.partitions[place] if place < len(self.partitions) else _AFTER_ALL_PARTITIONS
 
 
 @dataclass(slots=True)

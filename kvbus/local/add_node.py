@@ -10,12 +10,12 @@ from shutil import rmtree
 from time import sleep
 from typing import cast
 
-from kvbus.config.data_centres import emptiest
+from kvbus.config.data_centres import least_populated_dc
 from kvbus.config.loader import NodeConfig, load_config
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
-from kvbus.local.folder import PORTS_A_NODE, ClusterFolder, LocalNode, planned_node
-from kvbus.local.launch import Started, start, wait_until_ready
+from kvbus.local.folder import PORTS_PER_NODE, ClusterFolder, LocalNode, planned_node
+from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import check_ports
 from kvbus.local.toml_writer import toml_text
@@ -25,7 +25,7 @@ _LINGER_SECONDS = 2.0
 """How long a decommissioned node keeps rejecting requests, so that clients notice before their connections close."""
 
 
-def start_another(place: ClusterFolder, name: str | None) -> LocalNode:
+def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
     """Start a new node that joins the cluster, and wait until it is a member.
 
     The cluster directory is not locked during the wait, because the members may be waiting for other nodes that have
@@ -35,32 +35,32 @@ def start_another(place: ClusterFolder, name: str | None) -> LocalNode:
         ConfigError: No node of the cluster is running, the name is in use, or the cluster rejects the node.
     """
     place.nodes()  # Fail before the lock creates a directory where there is no cluster.
-    with place.changing():
+    with place.locked():
         nodes = place.nodes()
-        started = _begun(place, nodes, name)
+        started = _launch_new_node(place, nodes, name)
     try:
         wait_until_ready([started], [], lambda done, total: None)
     except BaseException:
         # A node that has become a member keeps running, because the other members rely on it.
         if newest_document([started.node]) is None:
-            _forget(place, started)
+            _discard_failed_node(place, started)
         raise
     return place.node(started.node.name)
 
 
-def begin_another(place: ClusterFolder, name: str) -> None:
+def add_node_nowait(place: ClusterFolder, name: str) -> None:
     """Start a new node that joins the cluster, without waiting for it. Raise as :func:`add_node_and_wait` does."""
     place.nodes()
-    with place.changing():
-        _begun(place, place.nodes(), name)
+    with place.locked():
+        _launch_new_node(place, place.nodes(), name)
 
 
 def next_name(place: ClusterFolder, had: Collection[str] = ()) -> str:
     """Return a name for the next node that is neither used in the cluster directory nor listed in ``had``."""
-    return _planned(place, place.nodes(), None, had).name
+    return _plan_new_node(place, place.nodes(), None, had).name
 
 
-def stop_for_good(place: ClusterFolder, name: str) -> LocalNode:
+def remove_node(place: ClusterFolder, name: str) -> LocalNode:
     """Stop a former member and remove it from ``cluster.json``. Its directory is kept.
 
     Raises:
@@ -70,18 +70,18 @@ def stop_for_good(place: ClusterFolder, name: str) -> LocalNode:
     if node.is_running():
         sleep(_LINGER_SECONDS)
     node.stop()
-    with place.changing():
+    with place.locked():
         # The last node stays in the list, which must not be empty.
         place.write([each for each in place.nodes() if each.name != name] or [replace(node, pid=None)])
     return node
 
 
-def _begun(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> Started:
+def _launch_new_node(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> StartedNode:
     gone = departed(nodes, newest_document(nodes))
     running = [node for node in nodes if node.is_running() and not node.is_paused() and node not in gone]
     if not running:
         raise ConfigError(f"no node is running; start the cluster: kvbus cluster up --dir {shell_word(place.folder)}")
-    node = _planned(place, nodes, name)
+    node = _plan_new_node(place, nodes, name)
     check_ports([node])
     try:
         write_joining_config(node, running, [each for each in nodes if each not in gone])
@@ -93,20 +93,22 @@ def _begun(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> St
     return started
 
 
-def _forget(place: ClusterFolder, started: Started) -> None:
+def _discard_failed_node(place: ClusterFolder, started: StartedNode) -> None:
     """Kill a node that failed to join, remove it from ``cluster.json`` and delete its directory."""
     started.process.kill()
     started.process.wait()
-    with place.changing():
+    with place.locked():
         place.write([each for each in place.nodes() if each.name != started.node.name])
     rmtree(started.node.folder, ignore_errors=True)
 
 
-def _planned(place: ClusterFolder, nodes: list[LocalNode], name: str | None, had: Collection[str] = ()) -> LocalNode:
+def _plan_new_node(
+    place: ClusterFolder, nodes: list[LocalNode], name: str | None, had: Collection[str] = ()
+) -> LocalNode:
     """Plan a node that is numbered after all others, so that the names and ports of former members are not reused."""
     taken = {each.name for each in place.folder.iterdir()} if place.folder.is_dir() else set[str]()
     first_port = min(_port(node) for node in nodes)
-    number = 1 + max((_port(node) - first_port) // PORTS_A_NODE for node in nodes)
+    number = 1 + max((_port(node) - first_port) // PORTS_PER_NODE for node in nodes)
     while f"n{number + 1}" in taken or f"n{number + 1}" in had:
         number += 1
     node = planned_node(place.folder, number, first_port)
@@ -150,4 +152,4 @@ def _next_dc(nodes: Iterable[LocalNode]) -> str | None:
     if isinstance(replicas, int):
         return None
     members = [member for config in configs for member in config.members if member.name == config.name]
-    return emptiest((member.dc for member in members if not member.witness), replicas)
+    return least_populated_dc((member.dc for member in members if not member.witness), replicas)

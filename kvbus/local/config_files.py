@@ -23,7 +23,7 @@ _RAFT_GROUPS = 8
 _GOSSIP_SECONDS = 0.5
 KEYS = "keys"
 """The name of a local cluster's credentials directory, which is next to the nodes' directories."""
-_MADE_HERE = ("node", "listen")
+_GENERATED_SECTIONS = ("node", "listen")
 _DATA_DIR = "data"
 # The mode of a keyspace that does not specify one.
 _MODE = "ap"
@@ -57,7 +57,7 @@ def write_configs(
         ConfigError: A setting is invalid, or ``extra`` contains a generated setting. All files are unchanged.
         OSError: A file cannot be written. All files are unchanged.
     """
-    added = {} if extra is None else _added(extra)
+    added = {} if extra is None else _read_extra_settings(extra)
     if sites is not None:
         added = _merged({"cluster": {"replicas": dict(sites.replicas)}}, added)
     groups = _raft_groups(nodes)
@@ -89,10 +89,10 @@ def write_configs(
         raise
 
 
-def _added(extra: Path) -> dict[str, object]:
+def _read_extra_settings(extra: Path) -> dict[str, object]:
     """Read the settings that a user adds for all nodes."""
     added = read_toml(extra)
-    for section in _MADE_HERE:
+    for section in _GENERATED_SECTIONS:
         if section in added:
             raise ConfigError(f"{extra}: [{section}] is generated for each node by cluster up; remove it")
     for key in ("initial_members", "join"):
@@ -117,7 +117,7 @@ def _check(fresh: Path, environ: Mapping[str, str], source: str) -> None:
         raise ConfigError(str(error).replace(str(fresh), source, 1)) from None
 
 
-def settled(place: ClusterFolder) -> list[LocalNode]:
+def relocated_nodes(place: ClusterFolder) -> list[LocalNode]:
     """Return a cluster's nodes, after pointing those of a moved or copied cluster to the data in its new directory.
 
     Raises:

@@ -21,12 +21,12 @@ from typing import cast
 
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ConfigError
-from kvbus.local.process import is_ending, is_node, is_stopped, send_signal
+from kvbus.local.process import is_exiting, is_node, is_stopped, send_signal
 from kvbus.security.key_files import FIRST_CLIENT, read_table
 from kvbus.system.shell_quoting import shell_word
 
 HOST = "127.0.0.1"
-PORTS_A_NODE = 10
+PORTS_PER_NODE = 10
 STOP_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 PORT_NAMES = ("client", "peer", "gossip", "http")
@@ -90,7 +90,7 @@ class LocalNode:
     def stop(self) -> bool:
         """Stop the node gracefully, and kill it after ten seconds. Return whether it exited without being killed."""
         self.request_stop()
-        if self.wait_for_end():
+        if self.wait_for_exit():
             return True
         self.kill()
         return False
@@ -98,12 +98,12 @@ class LocalNode:
     def kill(self) -> None:
         """Kill the node with SIGKILL to simulate a crash, and wait until it has exited."""
         self._signal(signal.SIGKILL)
-        self.wait_for_end()
+        self.wait_for_exit()
 
-    def wait_for_end(self) -> bool:
+    def wait_for_exit(self) -> bool:
         """Wait up to ten seconds for the node to exit and release its ports. Return whether it did."""
         give_up = monotonic() + STOP_SECONDS
-        while self.is_running() or (self.pid is not None and is_ending(self.pid)):
+        while self.is_running() or (self.pid is not None and is_exiting(self.pid)):
             if monotonic() >= give_up:
                 return False
             sleep(_POLL_SECONDS)
@@ -123,7 +123,7 @@ def planned_node(folder: Path, number: int, base_port: int, host: str = HOST) ->
     Raises:
         ConfigError: The ports would exceed 65535.
     """
-    first = base_port + PORTS_A_NODE * number
+    first = base_port + PORTS_PER_NODE * number
     if first + len(PORT_NAMES) > 65_536:
         raise ConfigError(f"--base-port {base_port} leaves no ports for {number + 1} nodes; choose a lower one")
     name = f"n{number + 1}"
@@ -146,7 +146,7 @@ def _files(folder: Path, name: str) -> tuple[str, str]:
     return str(place / "config.toml"), str(place / "data")
 
 
-def _is_taken(folder: Path) -> bool:
+def _is_non_directory(folder: Path) -> bool:
     """Return whether the path exists but is not a directory. Other commands may create or remove it concurrently."""
     try:
         return not S_ISDIR(folder.stat().st_mode)
@@ -162,7 +162,7 @@ class ClusterFolder:
     """
 
     def __init__(self, folder: Path) -> None:
-        if _is_taken(folder):
+        if _is_non_directory(folder):
             raise ConfigError(f"{folder} is not a directory; choose another --dir")
         self.folder = folder
         self.path = folder / "cluster.json"
@@ -199,7 +199,7 @@ class ClusterFolder:
             ConfigError: There is no cluster, or the file is corrupt.
         """
         try:
-            return [self._here(node) for node in self.listed()]
+            return [self._relocate(node) for node in self.listed()]
         except FileNotFoundError:
             make = f"kvbus cluster up --dir {shell_word(self.folder)}"
             raise ConfigError(f"{self.folder} contains no cluster; create one: {make}") from None
@@ -217,7 +217,7 @@ class ClusterFolder:
             raise ValueError("it lists no nodes")
         return [_node(entry) for entry in found]
 
-    def _here(self, node: LocalNode) -> LocalNode:
+    def _relocate(self, node: LocalNode) -> LocalNode:
         """Adjust a listed node's paths to this directory, which may have been moved or copied."""
         config, data_dir = _files(self.folder, node.name)
         listed = Path(node.config)
@@ -241,13 +241,13 @@ class ClusterFolder:
         return found
 
     @contextmanager
-    def changing(self) -> Generator[None]:
+    def locked(self) -> Generator[None]:
         """Lock the cluster against changes by other commands for the duration of the ``with`` block.
 
         A directory that was created for the lock is removed afterwards if it is empty. On a file system that does not
         support locks, the block runs without one.
         """
-        held, is_new = self._hold()
+        held, is_new = self._acquire_lock()
         try:
             yield
         finally:
@@ -256,7 +256,7 @@ class ClusterFolder:
                     self.folder.rmdir()
             os.close(held)
 
-    def _hold(self) -> tuple[int, bool]:
+    def _acquire_lock(self) -> tuple[int, bool]:
         """Lock the directory, and return its descriptor and whether this call created it.
 
         The call retries if the previous lock holder has removed the directory.
@@ -298,12 +298,12 @@ class ClusterFolder:
         """Record the PID of the node ``name``. The caller must be inside :meth:`locked`."""
         self.write([replace(node, pid=pid) if node.name == name else node for node in self.nodes()])
 
-    def note_stopped(self, *names: str) -> None:
+    def mark_stopped(self, *names: str) -> None:
         """Record that nodes were stopped deliberately, unless they are running again.
 
         If the disk is full, nothing is recorded, and the nodes appear to have exited on their own.
         """
-        with self.changing():
+        with self.locked():
             nodes = self.nodes()
             stopped = [node for node in nodes if node.name in names and node.pid is not None and not node.is_running()]
             if stopped:

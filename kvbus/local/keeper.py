@@ -14,18 +14,18 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvbus.local.process import is_node, module_environment, run_module, send_signal
+from kvbus.local.process import is_node, module_command, module_environment, send_signal
 
 _DONE = "done"
 
 
-class Keeper:
+class Watchdog:
     """The owner's handle to a watchdog process."""
 
     def __init__(self, folder: Path) -> None:
         reading, self._pipe = os.pipe()
         self._process = subprocess.Popen(
-            run_module("kvbus.local.keeper", str(folder)),
+            module_command("kvbus.local.keeper", str(folder)),
             env=module_environment(),
             stdin=reading,
             stdout=subprocess.DEVNULL,
@@ -50,14 +50,14 @@ class Keeper:
 _open_pipes: dict[int, None] = {}
 
 
-def _let_go() -> None:
+def _close_pipes_after_fork() -> None:
     """Close the pipes in a forked child, which does not own them and may outlive the owner."""
     for pipe in _open_pipes:
         os.close(pipe)
     _open_pipes.clear()
 
 
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_close_pipes_after_fork)
 
 
 def main() -> None:

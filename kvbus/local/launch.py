@@ -12,9 +12,9 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.errors import ConfigError, KvbusError
-from kvbus.local.config_files import settled
+from kvbus.local.config_files import relocated_nodes
 from kvbus.local.folder import ClusterFolder, LocalNode
-from kvbus.local.membership import renew_join
+from kvbus.local.membership import refresh_join_addresses
 from kvbus.local.ports import check_ports
 from kvbus.local.process import last_line, spawn
 
@@ -30,7 +30,7 @@ class StartError(KvbusError):
 
 
 @dataclass(slots=True)
-class Started:
+class StartedNode:
     """A node's newly started process, and the offset in the log file at which its output begins."""
 
     node: LocalNode
@@ -38,7 +38,7 @@ class Started:
     log_start: int
 
 
-def start(node: LocalNode, within: Sequence[str] = ()) -> Started:
+def start(node: LocalNode, within: Sequence[str] = ()) -> StartedNode:
     """Start one node's process. ``within`` is a command prefix that must exec the node's command.
 
     Raises:
@@ -47,10 +47,10 @@ def start(node: LocalNode, within: Sequence[str] = ()) -> Started:
     if not Path(node.config).is_file():
         raise ConfigError(f"{node.config} is missing; restore it, or create a cluster in another --dir")
     log_start = node.log.stat().st_size if node.log.exists() else 0
-    return Started(node, spawn(Path(node.config), node.log, within), log_start)
+    return StartedNode(node, spawn(Path(node.config), node.log, within), log_start)
 
 
-def start_stopped(place: ClusterFolder, name: str) -> Started | None:
+def start_stopped(place: ClusterFolder, name: str) -> StartedNode | None:
     """Start a node of a cluster and record its PID. Return None if it is already running.
 
     Raises:
@@ -58,14 +58,14 @@ def start_stopped(place: ClusterFolder, name: str) -> Started | None:
         OSError: The PID cannot be recorded. The process has been killed.
     """
     place.node(name)  # Fail before the lock creates a directory where there is no cluster.
-    with place.changing():
-        nodes = settled(place)
+    with place.locked():
+        nodes = relocated_nodes(place)
         node = place.node(name)
         if node.is_running():
             return None
-        node.wait_for_end()
+        node.wait_for_exit()
         check_ports([node])
-        renew_join(node, nodes)
+        refresh_join_addresses(node, nodes)
         started = start(node)
         try:
             place.set_pid(name, started.process.pid)
@@ -77,7 +77,7 @@ def start_stopped(place: ClusterFolder, name: str) -> Started | None:
 
 
 def wait_until_ready(
-    started: Sequence[Started], others: Sequence[LocalNode], progress: Callable[[int, int], None]
+    started: Sequence[StartedNode], others: Sequence[LocalNode], progress: Callable[[int, int], None]
 ) -> None:
     """Wait until every node in ``started`` and ``others`` is serving and has links to all of them.
 

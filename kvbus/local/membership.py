@@ -24,7 +24,7 @@ def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[Loca
     return [] if document is None else [node for node in nodes if document.named(node.name) is None]
 
 
-def renew_join(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
+def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
     """Point a node without a stored membership to the current members, if those in its configuration may be gone."""
     document = newest_document(nodes)
     if document is None or newest_document([node]) is not None or not Path(node.config).exists():

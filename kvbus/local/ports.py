@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvbus.errors import ConfigError
-from kvbus.local.folder import HOST, PORT_NAMES, PORTS_A_NODE, LocalNode
+from kvbus.local.folder import HOST, PORT_NAMES, PORTS_PER_NODE, LocalNode
 
 DEFAULT_BASE_PORT = 7400
 _OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -35,15 +35,15 @@ def check_ports(nodes: Sequence[LocalNode]) -> None:
 
 def free_base_port(nodes: int) -> int:
     """Return a base port at which the ports for ``nodes`` nodes are free and outside the ephemeral port range."""
-    needed = nodes * PORTS_A_NODE
+    needed = nodes * PORTS_PER_NODE
     for base in range(DEFAULT_BASE_PORT, 65_536 - needed, _BLOCK_PORTS):
         ports = range(base, base + needed)
-        if not reaches_outgoing(ports) and all(map(_can_be_bound, ports)):
+        if not ephemeral_overlap(ports) and all(map(_can_be_bound, ports)):
             return base
     return DEFAULT_BASE_PORT
 
 
-def reaches_outgoing(ports: range) -> range | None:
+def ephemeral_overlap(ports: range) -> range | None:
     """Return the system's ephemeral port range if ``ports`` overlaps it, and None otherwise."""
     try:
         first, last = map(int, _OUTGOING.read_text(encoding="ascii").split())
@@ -63,14 +63,14 @@ class PortBlock:
     """
 
     def __init__(self, nodes: int) -> None:
-        blocks = -(-(nodes * PORTS_A_NODE + 1) // _BLOCK_PORTS)
+        blocks = -(-(nodes * PORTS_PER_NODE + 1) // _BLOCK_PORTS)
         for number in range(_BLOCKS):
             self.base = _FIRST_PORT + number * _BLOCK_PORTS
             self._claims: list[socket.socket] = []
             if self._claim(blocks) and self._is_free(nodes):
                 return
             self.close()
-        raise OSError(f"no {nodes * PORTS_A_NODE} free ports above {_FIRST_PORT}")
+        raise OSError(f"no {nodes * PORTS_PER_NODE} free ports above {_FIRST_PORT}")
 
     def close(self) -> None:
         """Release the reservation."""
@@ -88,7 +88,7 @@ class PortBlock:
         return True
 
     def _is_free(self, nodes: int) -> bool:
-        return all(_can_be_bound(self.base + offset) for offset in range(nodes * PORTS_A_NODE))
+        return all(_can_be_bound(self.base + offset) for offset in range(nodes * PORTS_PER_NODE))
 
 
 def _can_be_bound(port: int) -> bool:

@@ -18,7 +18,7 @@ _PF_KTHREAD = 0x200000
 _EXEC_SECONDS = 1.0
 
 
-def run_module(module: str, *arguments: str) -> list[str]:
+def module_command(module: str, *arguments: str) -> list[str]:
     """Return the command that runs a kvbus module.
 
     ``-P`` prevents files in the current directory, such as a ``queue.py``, from shadowing other modules.
@@ -53,7 +53,7 @@ def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Pop
     """
     with log.open("ab") as out:
         return DetachedProcess(
-            [*within, *run_module("kvbus", "node", "--config", str(config))],
+            [*within, *module_command("kvbus", "node", "--config", str(config))],
             env={**module_environment(), LOG_VARIABLE: str(log)},
             stdin=subprocess.DEVNULL,
             stdout=out,
@@ -79,7 +79,7 @@ def is_stopped(pid: int) -> bool:
     return bool(stat) and stat[0][0] in "Tt"
 
 
-def is_ending(pid: int) -> bool:
+def is_exiting(pid: int) -> bool:
     """Return whether an exiting process still holds files and sockets. Outside Linux, the result is always False.
 
     The main thread and the command line may already be gone while another thread waits for the disk. A zombie holds

@@ -12,20 +12,20 @@ from types import TracebackType
 from typing import Self
 
 from kvbus.client import Client
-from kvbus.config.data_centres import Sites, far_ways
-from kvbus.core.faults.partition_spec import Way
+from kvbus.config.data_centres import Sites, cross_dc_links
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 from kvbus.local.add_node import write_joining_config
 from kvbus.local.config_files import KEYS, write_configs
-from kvbus.local.folder import PORTS_A_NODE, LocalNode, planned_node
-from kvbus.local.keeper import Keeper
-from kvbus.local.launch import Started, start, wait_until_ready
+from kvbus.local.folder import PORTS_PER_NODE, LocalNode, planned_node
+from kvbus.local.keeper import Watchdog
+from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.ports import PortBlock
 from kvbus.local.process import last_line
 from kvbus.local.toml_writer import toml_text
 from kvbus.security.key_files import FIRST_CLIENT
 
-_ORDER_MS = 2000
+_FAULT_DEADLINE_MS = 2000
 _NOTHING_MORE: Mapping[str, object] = {}
 
 
@@ -63,16 +63,16 @@ class TemporaryCluster:
         self.key = ""
         """The path of the admin's credentials file. It is empty if the cluster is not secured."""
         self._made = count
-        self._started: dict[str, Started] = {}
-        self._keeper: Keeper | None = None
+        self._started: dict[str, StartedNode] = {}
+        self._keeper: Watchdog | None = None
 
     def __enter__(self) -> Self:
         try:
-            self._keeper = Keeper(self.folder)
+            self._keeper = Watchdog(self.folder)
             self._write_configs()
             started = [self._launch(name) for name in self.nodes]
             wait_until_ready(started, [], _ignore)
-            self.separate()
+            self.apply_dc_delay()
         except BaseException:
             self.close()
             raise
@@ -110,7 +110,7 @@ class TemporaryCluster:
         """
         self._launch(name)
 
-    def take_in(self, node: LocalNode) -> None:
+    def adopt(self, node: LocalNode) -> None:
         """Adopt a node that other code has started in this directory, so that it is stopped with the cluster."""
         self.nodes[node.name] = node
         if self._keeper is not None and node.pid is not None:
@@ -125,14 +125,14 @@ class TemporaryCluster:
         running = [node for node in self.nodes.values() if node.is_running()]
         ports = PortBlock(1)
         self._ports.append(ports)
-        node = planned_node(self.folder, self._made, ports.base - PORTS_A_NODE * self._made)
+        node = planned_node(self.folder, self._made, ports.base - PORTS_PER_NODE * self._made)
         self._made += 1
         (member,) = write_joining_config(node, running, self.nodes.values()).members
         self.nodes[node.name] = node
         wait_until_ready([self._launch(node.name)], running, _ignore)
         if self.dcs:
             self.dcs[node.name] = member.dc
-            self.separate()
+            self.apply_dc_delay()
         return node.name
 
     def remove(self, name: str) -> None:
@@ -141,32 +141,32 @@ class TemporaryCluster:
         self.dcs.pop(name, None)
         self._started.pop(name).process.wait()
 
-    def last_words(self, name: str) -> str | None:
+    def exit_message(self, name: str) -> str | None:
         """Return the last log line of a node whose process has exited, or None if it is still running."""
         started = self._started[name]
         if started.process.poll() is None:
             return None
         return last_line(started.node.log, started.log_start) or f"see {started.node.log}"
 
-    def cut(self, ways: Sequence[Way]) -> None:
+    def cut(self, ways: Sequence[LinkDirection]) -> None:
         """Create a network partition in each ``(sender, receiver)`` direction, on both nodes of the link."""
-        self._order([name for name in self.nodes if any(name in way for way in ways)], "partition", ways)
+        self._send_fault_operation([name for name in self.nodes if any(name in way for way in ways)], "partition", ways)
 
-    def separate(self, *names: str) -> None:
+    def apply_dc_delay(self, *names: str) -> None:
         """Delay the traffic from ``names`` (by default all nodes) to other data centres.
 
         A node loses the delay when it exits.
         """
-        ways = far_ways(self.dcs) if self._delay_ms else []
+        ways = cross_dc_links(self.dcs) if self._delay_ms else []
         delay = {"kind": "delay", "ms": self._delay_ms // 2}
         for name in names or self.nodes:
             if own := [way for way in ways if way[0] == name]:
-                self._order([name], "fault", own, delay)
+                self._send_fault_operation([name], "fault", own, delay)
 
     def heal(self) -> None:
         """Heal all network partitions. The delay between data centres remains."""
-        self._order(list(self.nodes), "heal", ())
-        self.separate()
+        self._send_fault_operation(list(self.nodes), "heal", ())
+        self.apply_dc_delay()
 
     def data_bytes(self) -> int:
         """Return the total size of the nodes' data directories in bytes."""
@@ -200,17 +200,21 @@ class TemporaryCluster:
         if self._secure:
             self.key = str(self.folder / KEYS / f"{FIRST_CLIENT}.key")
 
-    def _order(
-        self, names: Sequence[str], operation: str, ways: Sequence[Way], more: Mapping[str, object] = _NOTHING_MORE
+    def _send_fault_operation(
+        self,
+        names: Sequence[str],
+        operation: str,
+        ways: Sequence[LinkDirection],
+        more: Mapping[str, object] = _NOTHING_MORE,
     ) -> None:
         """Send a fault operation to nodes. A stopped or paused node is skipped, and its peers enforce the fault."""
         for name in names:
             node = self.nodes[name]
             if node.is_running() and not node.is_paused():
-                with self.client(name, deadline_ms=_ORDER_MS) as client:
+                with self.client(name, deadline_ms=_FAULT_DEADLINE_MS) as client:
                     client.admin(operation, {"ways": [list(way) for way in ways], **more} if ways else {})
 
-    def _launch(self, name: str) -> Started:
+    def _launch(self, name: str) -> StartedNode:
         if self.nodes[name].is_running():
             raise ConfigError(f"{name} is already running; kill or stop it before you start it")
         earlier = self._started.get(name)

@@ -20,9 +20,9 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.node import Identity, Node
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.topology import Topology
-from kvbus.core.topology.change_requests import Wishes
+from kvbus.core.topology.change_requests import ChangeRequests
 from kvbus.core.topology.membership import Membership
-from kvbus.core.topology.paxos import Kept
+from kvbus.core.topology.paxos import PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import Watches
 from kvbus.errors import CorruptionError
@@ -58,7 +58,7 @@ class Assembly:
     jobs: tuple[Job, ...]
     step_jobs: Mapping[str, float]
 
-    def hand_over(self, identity: NodeIdentity) -> NodeIdentity:
+    def identity_with_lease(self, identity: NodeIdentity) -> NodeIdentity:
         """Return ``identity`` with the epoch lease that a clean shutdown saves for the next start."""
         floors = [mode.hand_over() for mode in self.node.modes.values()]
         floor = next((floor for floor in floors if floor is not None), None)
@@ -171,9 +171,9 @@ def _watches(context: ModeContext, served: ServedModes) -> Watches:
     )
 
 
-def _wishes(config: NodeConfig, context: ModeContext, gate: FeatureGate) -> Wishes:
+def _change_requests(config: NodeConfig, context: ModeContext, gate: FeatureGate) -> ChangeRequests:
     configured = config.configured or config.keyspaces
-    return Wishes(
+    return ChangeRequests(
         context.keyspaces,
         context.links,
         gate=gate,
@@ -191,7 +191,7 @@ def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float
     return jobs
 
 
-def _forget(kept: Kept) -> bool:
+def _never_save(kept: PaxosState) -> bool:
     """Act as an unwritable disk. A node that cannot save its votes never votes for a membership change."""
     return False
 
@@ -203,8 +203,8 @@ def assemble(
     engine: Engine,
     metrics: Metrics,
     *,
-    kept: Kept | None = None,
-    save: Callable[[Kept], bool] = _forget,
+    kept: PaxosState | None = None,
+    save: Callable[[PaxosState], bool] = _never_save,
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
 ) -> Assembly:
     """Build the node that ``identity`` belongs to. Its modes recover their state from ``engine``.
@@ -230,12 +230,12 @@ def assemble(
     membership = Membership(
         me=me,
         topology=topology,
-        kept=kept or Kept(document=topology.state, voter=""),
+        kept=kept or PaxosState(document=topology.state, voter=""),
         save=save,
         rng=Random(f"topology {config.name} {identity.node_id} {identity.incarnation}"),
         links=links,
         modes=served.modes,
-        wishes=_wishes(config, context, gate),
+        wishes=_change_requests(config, context, gate),
         metrics=metrics,
         has_joined=bool(config.join),
     )

@@ -12,7 +12,7 @@ from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.paxos import Kept
+from kvbus.core.topology.paxos import PaxosState
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.topology_file import Reserve, TopologyFile
@@ -55,10 +55,10 @@ class DataDirectory:
         self._identity_file = IdentityFile(disk, config.data_dir, mint)
         self._topology_file = TopologyFile(disk, config.data_dir, mint)
         document, voter = self._topology_file.read(), ""
-        if join is not None and (asked := _to_ask(config, document)):
+        if join is not None and (asked := _members_to_contact(config, document)):
             found, voter = join(asked, self._topology_file.voter)
             document = found if document is None or found.epoch > document.epoch else document
-        self.config = config if document is None else config.under(document)
+        self.config = config if document is None else config.with_topology(document)
         self.identity = self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
         self.topology = topology_of(self.config, document)
         self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
@@ -68,7 +68,7 @@ class DataDirectory:
                 "keyspace_mode_restored",
                 {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
             )
-            self.config = config.under(restored)
+            self.config = config.with_topology(restored)
             self.topology.renew(restored)
         self._reserve = Reserve(disk)
         self._reserve.fill(self.kept.document)
@@ -87,7 +87,7 @@ class DataDirectory:
                 self._log("settings_not_recorded", {"reason": str(error)})
         return warnings
 
-    def save_topology(self, kept: Kept) -> bool:
+    def save_topology(self, kept: PaxosState) -> bool:
         """Persist a topology document or a Paxos vote. Return False if the write fails."""
         try:
             self._reserve.write(lambda: self._write_topology(kept))
@@ -98,11 +98,11 @@ class DataDirectory:
             self._reserve.fill(kept.document)
         return True
 
-    def _write_topology(self, kept: Kept) -> None:
-        self._note_document(kept.document)
+    def _write_topology(self, kept: PaxosState) -> None:
+        self._record_document(kept.document)
         self._topology_file.save(kept)
 
-    def _note_document(self, document: Document) -> None:
+    def _record_document(self, document: Document) -> None:
         """Prevent earlier versions from opening the directory, and record new keyspaces' modes before any data."""
         modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
         served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
@@ -116,26 +116,26 @@ class DataDirectory:
 
     def remember_peers(self, handshake: Handshake) -> None:
         """Persist the peers known to the handshake. If the disk is full, the next save writes them."""
-        self.identity = self.identity.remembering(handshake)
+        self.identity = self.identity.with_handshake_state(handshake)
         try:
             self._identity_file.save(replace(self.identity, hold_floor=None))
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
 
-    def keep_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
+    def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
         """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.keep_modes`."""
-        self.identity = self._identity_file.keep_modes(self.identity, modes, has_keys)
+        self.identity = self._identity_file.record_modes(self.identity, modes, has_keys)
 
-    def hand_over(self, assembly: Assembly) -> None:
+    def save_lease(self, assembly: Assembly) -> None:
         """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""
         try:
-            self._identity_file.save(assembly.hand_over(self.identity))
+            self._identity_file.save(assembly.identity_with_lease(self.identity))
         except OSError as error:
             # On a full disk, the next start treats the shutdown as unclean and begins a new lease.
             self._log("hold_not_handed_on", {"reason": str(error)})
 
 
-def _to_ask(config: NodeConfig, document: Document | None) -> Sequence[str]:
+def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequence[str]:
     """Return the client addresses of the members to contact before this node starts."""
     if document is None:
         return config.join

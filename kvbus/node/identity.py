@@ -26,7 +26,7 @@ from zlib import crc32
 
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import HeldDisk
-from kvbus.wire.handshake import INCARNATION_SECONDS, Handshake, Known
+from kvbus.wire.handshake import INCARNATION_SECONDS, Handshake, KnownPeer
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.identity")
@@ -36,7 +36,7 @@ _FORMAT = 1
 _FORMAT_WITH_TOPOLOGY = 2
 _YEAR_2025_MS = 1_735_689_600_000
 _QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
-_MOST_AHEAD = 256
+_MAX_AHEAD = 256
 _INCARNATION_BITS = 26
 """The bits of a 64-bit version epoch that remain above the counter of one start."""
 
@@ -70,7 +70,7 @@ class NodeIdentity:
     stamp: str = ""
     hold_floor: int | None = None
     hold_lsn: int = 0
-    known: Mapping[str, Known] = field(default_factory=dict[str, Known])
+    known: Mapping[str, KnownPeer] = field(default_factory=dict[str, KnownPeer])
     joined: bool = False
     filling: bool = False
     copy_of: int = 0
@@ -83,7 +83,7 @@ class NodeIdentity:
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
     """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
 
-    def remembering(self, handshake: Handshake) -> NodeIdentity:
+    def with_handshake_state(self, handshake: Handshake) -> NodeIdentity:
         """Return this identity updated with the current state of ``handshake``."""
         return replace(
             self,
@@ -137,7 +137,7 @@ class IdentityFile:
                     f"{self._path_shown} has files but no {_PATH}; restore that file, "
                     "or give the node its own data directory or an empty one"
                 ) from None
-            identity = self._minted(cluster, name, layout, wall_ms)
+            identity = self._new_identity(cluster, name, layout, wall_ms)
         if identity.cluster != cluster:
             raise ConfigError(
                 f"{self._path_shown} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
@@ -159,7 +159,7 @@ class IdentityFile:
             # Peers may have rejected the node because it started too soon after the directory that it replaces.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
-            least = self._quarter_minutes(wall_ms) + _MOST_AHEAD
+            least = self._quarter_minutes(wall_ms) + _MAX_AHEAD
             started = replace(
                 started,
                 incarnation=max(started.incarnation, least),
@@ -167,7 +167,7 @@ class IdentityFile:
                 copy_of=identity.copy_of or identity.incarnation,
             )
         quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
-        if started.incarnation - quarter_minutes == _MOST_AHEAD:
+        if started.incarnation - quarter_minutes == _MAX_AHEAD:
             # An incarnation even further ahead means that the clock was set back, and waiting could take arbitrarily
             # long.
             seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
@@ -180,7 +180,7 @@ class IdentityFile:
         self.save(replace(started, hold_floor=None))
         return started
 
-    def keep_modes(
+    def record_modes(
         self, identity: NodeIdentity, modes: Mapping[str, str], has_keys: Callable[[str], bool]
     ) -> NodeIdentity:
         """Record the keyspaces' ``modes``. ``has_keys`` returns whether a keyspace has data on this node.
@@ -201,7 +201,7 @@ class IdentityFile:
             self.save(replace(identity, hold_floor=None))
         return identity
 
-    def _minted(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
+    def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
         """Return the identity as it was before the directory's first start."""
         return NodeIdentity(
             cluster=cluster,
@@ -241,7 +241,7 @@ class IdentityFile:
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
-        self._disk.replace(_PATH, json.dumps({**fields, "check": _check(fields)}, indent=2).encode())
+        self._disk.replace(_PATH, json.dumps({**fields, "check": _checksum(fields)}, indent=2).encode())
 
     def _parse(self, data: bytes) -> NodeIdentity:
         try:
@@ -249,7 +249,7 @@ class IdentityFile:
             check = fields.pop("check", None)
             if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
                 raise ConfigError(f"{self._path_shown}/{_PATH} has format {fields['format']}; upgrade kvbus")
-            if check not in (None, _check(fields)):
+            if check not in (None, _checksum(fields)):
                 raise ValueError("the check fails")
             known = cast("dict[str, tuple[str, int]]", fields["known"])
             floor = fields["hold_floor"]
@@ -259,13 +259,15 @@ class IdentityFile:
                 layout=str(fields["layout"]),
                 node_id=str(fields["node_id"]),
                 stamp=str(fields.get("stamp", "")),
-                incarnation=_whole(fields["incarnation"], _INCARNATION_BITS),
-                hold_floor=None if floor is None else _whole(floor, 64),
-                hold_lsn=_whole(fields.get("hold_lsn", 0), 64),
-                known={name: Known(str(node_id), _whole(number, 64)) for name, (node_id, number) in known.items()},
+                incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
+                hold_floor=None if floor is None else _unsigned(floor, 64),
+                hold_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
+                known={
+                    name: KnownPeer(str(node_id), _unsigned(number, 64)) for name, (node_id, number) in known.items()
+                },
                 joined=bool(fields.get("joined", True)),
                 filling=bool(fields.get("filling", False)),
-                copy_of=_whole(fields.get("copy_of", 0), _INCARNATION_BITS),
+                copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
                 former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
@@ -275,12 +277,12 @@ class IdentityFile:
             raise CorruptionError("not readable; restore it from a backup", f"{self._path_shown}/{_PATH}", 0) from error
 
 
-def _check(fields: Mapping[str, object]) -> str:
+def _checksum(fields: Mapping[str, object]) -> str:
     """Return the CRC-32 of the fields, in hexadecimal."""
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
 
 
-def _whole(value: object, bits: int) -> int:
+def _unsigned(value: object, bits: int) -> int:
     if type(value) is not int or not 0 <= value < 1 << bits:
         raise ValueError(f"{value!r} is out of range")
     return value

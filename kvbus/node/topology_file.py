@@ -18,7 +18,7 @@ from typing import cast
 from uuid import uuid4
 
 from kvbus.core.topology.document import Document, decode_document
-from kvbus.core.topology.paxos import NO_BALLOT, Ballot, Kept
+from kvbus.core.topology.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import HeldDisk
 
@@ -37,7 +37,7 @@ class TopologyFile:
         self._disk = disk
         self._path_shown = path_shown
         self._mint = mint
-        self._kept: Kept | None = None
+        self._kept: PaxosState | None = None
 
     def read(self) -> Document | None:
         """Return the stored document, or None if there is none or it is still at epoch 1.
@@ -54,7 +54,7 @@ class TopologyFile:
             if fields["format"] != _FORMAT:
                 raise ValueError(f"format {fields['format']}; upgrade kvbus")
             value = fields["value"]
-            self._kept = Kept(
+            self._kept = PaxosState(
                 document=_document(fields["document"]),
                 voter=str(fields["voter"]),
                 promised=_ballot(fields["promised"]),
@@ -71,7 +71,7 @@ class TopologyFile:
         """The voter id that was read from the file, or empty if there is none yet."""
         return self._kept.voter if self._kept is not None else ""
 
-    def start(self, document: Document, *, is_copy: bool) -> Kept:
+    def start(self, document: Document, *, is_copy: bool) -> PaxosState:
         """Return the node's initial Paxos state. ``document`` is the newest document that it knows.
 
         A copied data directory gets a new voter id and no votes, because it may lack votes cast after the copy was
@@ -79,12 +79,12 @@ class TopologyFile:
         """
         kept = self._kept
         if kept is None or is_copy:
-            return Kept(document=document, voter=self._mint())
+            return PaxosState(document=document, voter=self._mint())
         if kept.document.epoch != document.epoch:
-            return Kept(document=document, voter=kept.voter)
+            return PaxosState(document=document, voter=kept.voter)
         return kept
 
-    def save(self, kept: Kept) -> None:
+    def save(self, kept: PaxosState) -> None:
         """Replace the file durably.
 
         Raises:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from time import perf_counter, sleep
 
-_GIVEN_SHARE = 4
+_YIELD_BUDGET_DIVISOR = 4
 
 _yield: Callable[[], object] = getattr(os, "sched_yield", lambda: sleep(0))
 
@@ -32,6 +32,6 @@ class CpuYield:
         begun = perf_counter()
         if not self._begun:
             self._begun = begun
-        if self._given * _GIVEN_SHARE <= begun - self._begun:
+        if self._given * _YIELD_BUDGET_DIVISOR <= begun - self._begun:
             _yield()
             self._given += perf_counter() - begun

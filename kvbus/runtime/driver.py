@@ -51,12 +51,12 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._watcher: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped = False
         # True while a turn is scheduled. That turn will process all input that arrives in the meantime.
-        self._goes_on = False
+        self._turn_scheduled = False
         # Seconds to wait before the next turn. This throttles writes when the engine's worker has fallen behind.
-        self._rest = 0.0
+        self._throttle_seconds = 0.0
         # Schedules a periodic job of a newly started mode. It takes the job's name and its interval in seconds.
         self.on_new_job: Callable[[str, float], object] = lambda name, every: None
         self.lag_seconds = 0.0
@@ -68,23 +68,23 @@ class Driver:
 
     def start(self) -> None:
         """Register the sockets with the event loop and start serving."""
-        for descriptor in self._transport.hot_descriptors():
+        for descriptor in self._transport.data_descriptors():
             self._loop.add_reader(descriptor, self._turn)
-        for descriptor in self._transport.rare_descriptors():
-            self._loop.add_reader(descriptor, self._watch)
-        self._transport.wake_by(self._arm)
-        self._tend()
+        for descriptor in self._transport.control_descriptors():
+            self._loop.add_reader(descriptor, self._poll_links)
+        self._transport.set_wake_callback(self._set_timer)
+        self._periodic_poll()
 
     def stop(self) -> None:
         """Stop serving. The driver sends nothing after this call."""
         self._stopped = True
-        for descriptor in (*self._transport.hot_descriptors(), *self._transport.rare_descriptors()):
+        for descriptor in (*self._transport.data_descriptors(), *self._transport.control_descriptors()):
             self._loop.remove_reader(descriptor)
-        for handle in (self._timer, self._watcher):
+        for handle in (self._timer, self._poll_timer):
             if handle is not None:
                 handle.cancel()
 
-    def begin(self, job: str) -> None:
+    def run_job(self, job: str) -> None:
         """Run a periodic job by stepping the node with a tick that holds the job's name and any received gossip."""
         if self._stopped:
             return
@@ -98,7 +98,7 @@ class Driver:
 
     def _turn(self) -> None:
         """Process ticks until no input is left, but yield to HTTP, links and signals after a bounded time."""
-        if self._stopped or self._goes_on:
+        if self._stopped or self._turn_scheduled:
             return
         now = monotonic()
         turn_ends = now + _TURN_SECONDS
@@ -108,23 +108,23 @@ class Driver:
                 self._transport.receive(tick)
                 if tick:
                     self._step(tick, turn_ends)
-                elif not self._transport.more_waits:
+                elif not self._transport.has_pending_input:
                     return
                 now = monotonic()
-                if self._rest:
+                if self._throttle_seconds:
                     break
         except Exception as error:
             self._fatal(error)
             return
-        self._goes_on = True
-        if self._rest:
-            self._loop.call_later(self._rest, self._go_on)
-            self._rest = 0.0
+        self._turn_scheduled = True
+        if self._throttle_seconds:
+            self._loop.call_later(self._throttle_seconds, self._resume_turn)
+            self._throttle_seconds = 0.0
         else:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume_turn)
 
-    def _go_on(self) -> None:
-        self._goes_on = False
+    def _resume_turn(self) -> None:
+        self._turn_scheduled = False
         self._turn()
 
     def _step(self, tick: Tick, turn_ends: float = 0.0) -> None:
@@ -138,7 +138,7 @@ class Driver:
         self._perform(out)
         while out.commit:
             done = self._commit()
-            if done.now < turn_ends and not self._rest:
+            if done.now < turn_ends and not self._throttle_seconds:
                 self._transport.receive(done)
             out = Effects()
             self._node.step(done, out)
@@ -154,7 +154,7 @@ class Driver:
         done = Tick(monotonic(), int(time() * 1000))
         done.persisted = self._engine.durable_lsn
         done.append_failed = failed
-        self._rest = self._engine.rest_seconds
+        self._throttle_seconds = self._engine.rest_seconds
         return done
 
     def _perform(self, out: Effects) -> None:
@@ -164,33 +164,33 @@ class Driver:
         for name, every in out.new_jobs.items():
             self.on_new_job(name, every)
         if out.is_renewed:
-            transport.follow(self._loop.remove_reader)
-            for descriptor in transport.rare_descriptors():
-                self._loop.add_reader(descriptor, self._watch)
+            transport.sync_links(self._loop.remove_reader)
+            for descriptor in transport.control_descriptors():
+                self._loop.add_reader(descriptor, self._poll_links)
         for peer, frames in out.peer_frames.items():
             transport.send_peer(peer, frames)
         for call in out.replies:
             transport.reply(call)
         for request in out.fault_requests:
-            transport.obey(request)
+            transport.handle_fault_request(request)
         for topic, frame in out.published:
             transport.publish(topic, frame)
         if out.filled:
-            transport.filled()
+            transport.rebuild_finished()
         for event, fields in out.traces:
             self._trace(event, fields)
         if out.wake_at is not None:
-            self._arm(out.wake_at)
+            self._set_timer(out.wake_at)
 
-    def _arm(self, at: float) -> None:
+    def _set_timer(self, at: float) -> None:
         if self._timer is None or at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = at
             seconds = at - monotonic()
-            self._timer = self._loop.call_later(seconds + _TIMER_SECONDS if seconds > 0 else 0.0, self._fire)
+            self._timer = self._loop.call_later(seconds + _TIMER_SECONDS if seconds > 0 else 0.0, self._on_timer)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if self._stopped:
             return
@@ -203,7 +203,7 @@ class Driver:
             return
         self._turn()
 
-    def _watch(self) -> None:
+    def _poll_links(self) -> None:
         """Process connection and handshake events, and run a tick immediately if a link has changed."""
         if self._stopped:
             return
@@ -213,12 +213,12 @@ class Driver:
 
     def _note_work(self) -> None:
         self._had_work = True
-        if self._is_idle and self._watcher is not None:
+        if self._is_idle and self._poll_timer is not None:
             self._is_idle = False
-            self._watcher.cancel()
-            self._plan_look(monotonic())
+            self._poll_timer.cancel()
+            self._schedule_poll(monotonic())
 
-    def _tend(self) -> None:
+    def _periodic_poll(self) -> None:
         """Poll all sockets, because a send may have consumed an edge-triggered notification.
 
         This runs ten times per second, or once per second while the node is idle.
@@ -229,15 +229,15 @@ class Driver:
         self._sync_when_due()
         self._transport.watch(now)
         self._turn()
-        self._reclaimer.look(now, self._turns)
+        self._reclaimer.poll(now, self._turns)
         if self._had_work or not self._transport.is_settled():
             self._had_work, self._idle_at = False, now + _IDLE_AFTER_SECONDS
         self._is_idle = now >= self._idle_at
-        self._plan_look(now)
+        self._schedule_poll(now)
 
-    def _plan_look(self, now: float) -> None:
+    def _schedule_poll(self, now: float) -> None:
         planned = next_period(now, _IDLE_WATCH_SECONDS if self._is_idle else _WATCH_SECONDS)
-        self._watcher = self._loop.call_later(planned - monotonic(), self._tended, planned)
+        self._poll_timer = self._loop.call_later(planned - monotonic(), self._on_poll_timer, planned)
 
     def _sync_when_due(self) -> None:
         """Let the engine fsync earlier writes. With ``sync = "interval"``, no later write may come to trigger it."""
@@ -246,6 +246,6 @@ class Driver:
         except Exception as error:
             self._fatal(error)
 
-    def _tended(self, planned: float) -> None:
+    def _on_poll_timer(self, planned: float) -> None:
         self.lag_seconds = max(0.0, monotonic() - planned)
-        self._tend()
+        self._periodic_poll()

@@ -73,18 +73,18 @@ class HttpServer(uvicorn.Server):
         super().__init__(
             uvicorn.Config(app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
         )
-        self._ends = asyncio.Event()
+        self._stop_event = asyncio.Event()
 
     def stop(self) -> None:
         """Make ``serve`` return."""
         self.should_exit = True
-        self._ends.set()
+        self._stop_event.set()
 
     async def main_loop(self) -> None:
         """Wait for the stop event. uvicorn's own loop would poll for it ten times per second."""
         while not await self.on_tick(0):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._ends.wait(), _DATE_SECONDS)
+                await asyncio.wait_for(self._stop_event.wait(), _DATE_SECONDS)
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:

@@ -19,13 +19,13 @@ from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import Log, SocketSettings, open_context, open_socket
 from kvbus.wire.cbor import CborError, decode_map, dumps
 
-_PATIENCE_SECONDS = 12.0
+_JOIN_TIMEOUT_SECONDS = 12.0
 _PAUSE_SECONDS = 1.0
-_SAY_AGAIN_SECONDS = 30.0
+_LOG_REPEAT_SECONDS = 30.0
 _NO_FEATURES_FIELD = re.compile(r"has no field \W?features")
 
 
-def joined(
+def join_cluster(
     config: NodeConfig, log: Log, members: Sequence[str], voter: str, pause: Callable[[float], object] = sleep
 ) -> tuple[Document, str]:
     """Send a join request to each client address in ``members`` in turn, until a member admits this node.
@@ -39,7 +39,7 @@ def joined(
     """
     me, voter = next(member for member in config.members if member.name == config.name), voter or uuid4().hex
     request: dict[str, object] = {
-        "id": 1, "op": "admin.join", "deadline_ms": int(_PATIENCE_SECONDS * 900),
+        "id": 1, "op": "admin.join", "deadline_ms": int(_JOIN_TIMEOUT_SECONDS * 900),
         "name": me.name, "client": me.client, "peer": me.peer, "gossip": me.gossip,
         "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
         "cluster": config.cluster, "leader_dc": config.leader_dc,
@@ -52,7 +52,7 @@ def joined(
     while True:
         for address in members:
             try:
-                reply = _ask_to_join(address, request, keys, attempt)
+                reply = _request_join(address, request, keys, attempt)
             except ClientError as error:
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
                     # Older releases do not know this operation.
@@ -61,22 +61,22 @@ def joined(
                 reason = str(error)
             else:
                 return decode_document(cast("bytes", reply["document"])), voter
-            if monotonic() - told.get(address + reason, -_SAY_AGAIN_SECONDS) >= _SAY_AGAIN_SECONDS:
+            if monotonic() - told.get(address + reason, -_LOG_REPEAT_SECONDS) >= _LOG_REPEAT_SECONDS:
                 told[address + reason] = monotonic()
                 log("not_joined_yet", {"asked": address, "reason": reason})
         pause(_PAUSE_SECONDS)
         attempt += 1
 
 
-def _ask_to_join(address: str, request: dict[str, object], keys: Keys | None, attempt: int) -> dict[str, object]:
+def _request_join(address: str, request: dict[str, object], keys: Keys | None, attempt: int) -> dict[str, object]:
     """Send ``admin.join``, and repeat it without ``features`` if the member is too old to know that field."""
     try:
-        return ask(address, dumps(request), keys, attempt, _PATIENCE_SECONDS)
+        return ask(address, dumps(request), keys, attempt, _JOIN_TIMEOUT_SECONDS)
     except ClientError as error:
         if not _NO_FEATURES_FIELD.search(str(error)):
             raise
     older = {name: value for name, value in request.items() if name != "features"}
-    return ask(address, dumps(older), keys, attempt, _PATIENCE_SECONDS)
+    return ask(address, dumps(older), keys, attempt, _JOIN_TIMEOUT_SECONDS)
 
 
 def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_seconds: float) -> dict[str, object]:
@@ -91,7 +91,7 @@ def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_s
         # Queue the request until the connection is established.
         socket.setsockopt(zmq.IMMEDIATE, 0)
         if keys is not None:
-            keys.show(socket, attempt)
+            keys.configure_client(socket, attempt)
         socket.connect(address)
         socket.send(request)
         if not socket.poll(int(timeout_seconds * 1000)):

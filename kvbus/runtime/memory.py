@@ -14,12 +14,12 @@ from math import inf
 from pathlib import Path
 
 _STATM = Path("/proc/self/statm")
-_LOOK_SECONDS = 0.95
+_CHECK_SECONDS = 0.95
 """Slightly less than the one-second poll interval of an idle node."""
 _EAGER_SECONDS = 30.0
-_PATIENT_SECONDS = 60.0
+_RETRY_SECONDS = 60.0
 _BUSY_TURNS = 100
-_WORTH_BYTES = 16 << 20
+_MIN_GROWTH_BYTES = 16 << 20
 
 
 class Reclaimer:
@@ -33,27 +33,27 @@ class Reclaimer:
 
     def __init__(self, resident_bytes: Callable[[], int], give_back: Callable[[], object]) -> None:
         self._resident_bytes = resident_bytes
-        self._give_back = give_back
-        self._least = inf
-        self._left = 0
-        self._looked_at = self._eager_until = self._again_at = 0.0
+        self._release = give_back
+        self._lowest_resident = inf
+        self._resident_after_release = 0
+        self._checked_at = self._eager_until = self._retry_at = 0.0
         self._turns = 0
 
-    def look(self, now: float, turns: int) -> None:
+    def poll(self, now: float, turns: int) -> None:
         """Release freed memory if that is due. ``turns`` is the number of non-empty turns since the node started."""
-        if now < self._looked_at + _LOOK_SECONDS:
+        if now < self._checked_at + _CHECK_SECONDS:
             return
         is_busy = turns - self._turns > _BUSY_TURNS
-        self._looked_at, self._turns = now, turns
+        self._checked_at, self._turns = now, turns
         resident = self._resident_bytes()
-        if is_busy or resident >= self._left + _WORTH_BYTES:
+        if is_busy or resident >= self._resident_after_release + _MIN_GROWTH_BYTES:
             self._eager_until = now + _EAGER_SECONDS
-        if resident < self._least + _WORTH_BYTES:
-            self._least = min(self._least, resident)
-        elif not is_busy and (now < self._eager_until or now >= self._again_at):
-            self._give_back()
-            self._left = self._resident_bytes()
-            self._again_at = now + _PATIENT_SECONDS
+        if resident < self._lowest_resident + _MIN_GROWTH_BYTES:
+            self._lowest_resident = min(self._lowest_resident, resident)
+        elif not is_busy and (now < self._eager_until or now >= self._retry_at):
+            self._release()
+            self._resident_after_release = self._resident_bytes()
+            self._retry_at = now + _RETRY_SECONDS
 
 
 def process_reclaimer() -> Reclaimer:

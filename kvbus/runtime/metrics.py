@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from kvbus.core.metrics import Histogram
 from kvbus.core.node import Node
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.tables import Topology
 from kvbus.core.types import NodeIndex
 
@@ -31,7 +31,7 @@ class NodeCollector(Collector):
         self, node: Node, world: Gauges, clock: Callable[[], float], refused: Callable[[], Refused] = dict
     ) -> None:
         self._node = node
-        self._world = world
+        self._runtime_stats = world
         self._refused = refused
         self._clock = clock
 
@@ -97,9 +97,9 @@ class NodeCollector(Collector):
         yield CounterMetricFamily(
             "kvbus_gossip_rounds", "Gossip rounds that this node has run.", value=node.gossip.rounds_total
         )
-        yield from self._simple()
+        yield from self._other_metrics()
 
-    def _simple(self) -> Iterable[Metric]:
+    def _other_metrics(self) -> Iterable[Metric]:
         node, metrics = self._node, self._node.metrics
         engine = node.engine.stats()
         yield CounterMetricFamily(
@@ -117,10 +117,10 @@ class NodeCollector(Collector):
             "Local reads and scans that encountered corrupt data. Other replicas served them, if any exist.",
             value=metrics.damaged_reads_total,
         )
-        yield from _healing(node)
+        yield from _repair_metrics(node)
         if (mode := node.modes.get("cp")) is not None:
             yield from _raft(mode.status())
-            yield _led_groups(node.topology, node.identity.me, mode.leaders())
+            yield _group_leader_metric(node.topology, node.identity.me, mode.leaders())
         yield CounterMetricFamily(
             "kvbus_peer_protocol_errors",
             "Peer frames that violated the protocol.",
@@ -137,7 +137,7 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "kvbus_moving_replicas",
             "Partition replicas in the whole cluster that rebalancing has yet to move.",
-            value=len(moving(node.topology.state)),
+            value=len(pending_moves(node.topology.state)),
         )
         yield GaugeMetricFamily("kvbus_pending_operations", "Operations in flight.", value=node.pending())
         yield GaugeMetricFamily(
@@ -158,7 +158,7 @@ class NodeCollector(Collector):
         )
         info.add_metric([node.identity.version, node.identity.name, node.identity.cluster], 1)
         yield info
-        for name, value in self._world().items():
+        for name, value in self._runtime_stats().items():
             family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
             yield family(
                 f"kvbus_{name.removesuffix('_total')}", _RUNTIME_HELP.get(name, "Runtime statistic."), value=value
@@ -184,7 +184,7 @@ def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
     )
 
 
-def _led_groups(topology: Topology, me: NodeIndex, leaders: Mapping[int, NodeIndex]) -> Metric:
+def _group_leader_metric(topology: Topology, me: NodeIndex, leaders: Mapping[int, NodeIndex]) -> Metric:
     """Report each Raft group separately, so that a query across its members can detect a leaderless group."""
     led = GaugeMetricFamily(
         "kvbus_raft_group_has_leader", "Whether this member of a Raft group knows its leader.", labels=["group"]
@@ -211,7 +211,7 @@ def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
         )
 
 
-def _healing(node: Node) -> Iterable[Metric]:
+def _repair_metrics(node: Node) -> Iterable[Metric]:
     """Yield the metrics of repair, rebuilding, hinted handoff, anti-entropy and tombstone garbage collection."""
     metrics, status = node.metrics, [mode.status() for mode in node.modes.values()]
     yield CounterMetricFamily(

@@ -7,17 +7,17 @@ from contextlib import suppress
 
 from kvbus.errors import ConfigError
 
-LEAST_OPEN_FILES = 256
+MIN_OPEN_FILES = 256
 _OTHER_FILES = 128
-_LEAST_READ_FILES, _MOST_READ_FILES = 8, 1 << 15
+_MIN_READ_FILES, _MAX_READ_FILES = 8, 1 << 15
 
 
-def most_read_files() -> int:
+def max_read_files() -> int:
     """Return how many files may be open for reading while leaving descriptors for sockets, logs and other uses."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if allowed < 0:
-        return _MOST_READ_FILES
-    return min(max((allowed - _OTHER_FILES) // 2, _LEAST_READ_FILES), _MOST_READ_FILES)
+        return _MAX_READ_FILES
+    return min(max((allowed - _OTHER_FILES) // 2, _MIN_READ_FILES), _MAX_READ_FILES)
 
 
 def raise_open_files_limit() -> None:
@@ -31,8 +31,8 @@ def raise_open_files_limit() -> None:
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= allowed < LEAST_OPEN_FILES:
+    if 0 <= allowed < MIN_OPEN_FILES:
         raise ConfigError(
             f"a node may have only {allowed} files open, too few for its sockets and tables; allow at least "
-            f"{LEAST_OPEN_FILES}, preferably 4096 (ulimit -n, LimitNOFILE)"
+            f"{MIN_OPEN_FILES}, preferably 4096 (ulimit -n, LimitNOFILE)"
         )

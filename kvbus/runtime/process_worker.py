@@ -16,20 +16,20 @@ from pathlib import Path
 from kvbus.errors import WorkerDied
 from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
-from kvbus.runtime.disk.interrupt_affinity import keep_off_disk_processors
+from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus
 from kvbus.runtime.standard_error import detach_standard_error
-from kvbus.system.child_process import serve_parent
+from kvbus.system.child_process import exit_with_parent
 
 _STDERR = 2
 _NICE = 5
 _YOUNG_OBJECTS = 50_000
 
 
-def settle_in() -> None:
+def init_worker_process() -> None:
     """Initialise the worker process so that it has a low priority, leaves stop signals to the node and exits
     with it.
     """
-    serve_parent()
+    exit_with_parent()
     detach_standard_error()
     os.nice(_NICE)
     # Jobs create many objects but no reference cycles. With the default threshold, garbage collection takes a sixth of
@@ -38,9 +38,9 @@ def settle_in() -> None:
     gc.set_threshold(_YOUNG_OBJECTS)
 
 
-def do_off_disk_processors(folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
+def run_off_disk_cpus(folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
     """Run a job that writes to ``folder``, on CPUs where it does not delay the node's fsyncs."""
-    keep_off_disk_processors(folder)
+    avoid_disk_cpus(folder)
     return job(argument)
 
 
@@ -86,15 +86,15 @@ class ProcessWorker:
         try:
             if self._pool is None:
                 _silence_tracker()
-                self._pool = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=settle_in)
+                self._pool = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=init_worker_process)
             pool = self._pool
-            future = pool.submit(do_off_disk_processors, self._folder, job, argument)
+            future = pool.submit(run_off_disk_cpus, self._folder, job, argument)
         except (BrokenProcessPool, OSError) as error:
             # A pool whose process failed to start would keep this job and run it along with the next one.
             self._pool = None
             self._loop.call_soon(self._finish, done, WorkerDied(f"the worker process is unavailable: {error}"))
             return
-        future.add_done_callback(partial(self._ended, pool, done))
+        future.add_done_callback(partial(self._on_job_done, pool, done))
 
     def close(self) -> None:
         """Kill the process, which aborts any running job."""
@@ -107,7 +107,7 @@ class ProcessWorker:
                 process.kill()
             self._pool = None
 
-    def _ended(
+    def _on_job_done(
         self, pool: ProcessPoolExecutor, done: Callable[[Result | Exception], object], future: Future[Result]
     ) -> None:
         """Pass a job's outcome from the pool's thread to the event loop."""
@@ -117,7 +117,7 @@ class ProcessWorker:
         outcome: Result | Exception
         if isinstance(error, BrokenProcessPool):
             outcome = WorkerDied("the worker process died in the middle of a job")
-            self._loop.call_soon_threadsafe(self._forget, pool)
+            self._loop.call_soon_threadsafe(self._discard_pool, pool)
         elif error is not None:
             # A BaseException such as SystemExit is reported as if the process had died.
             outcome = error if isinstance(error, Exception) else WorkerDied(f"a job was aborted by {error!r}")
@@ -125,7 +125,7 @@ class ProcessWorker:
             outcome = future.result()
         self._loop.call_soon_threadsafe(self._finish, done, outcome)
 
-    def _forget(self, pool: ProcessPoolExecutor) -> None:
+    def _discard_pool(self, pool: ProcessPoolExecutor) -> None:
         if self._pool is pool:
             self._pool = None
 

@@ -18,7 +18,7 @@ from apscheduler.triggers.base import BaseTrigger  # type: ignore[import-untyped
 from kvbus.core.jobs import Job
 
 
-class SteadyTime(tzinfo):
+class MonotonicTimeZone(tzinfo):
     """A time zone that never jumps. Its time is UTC at its creation plus the monotonic time elapsed since then."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
@@ -78,12 +78,12 @@ class Scheduler:
         self._log = log
         self.errors_total = 0
         self.missed_total = 0
-        self._time = SteadyTime(clock)
+        self._time = MonotonicTimeZone(clock)
         self._scheduler: Any = AsyncIOScheduler(
             job_defaults={"misfire_grace_time": None, "coalesce": True, "max_instances": 1}, timezone=self._time
         )
-        self._scheduler.add_listener(self._failed, EVENT_JOB_ERROR)
-        self._scheduler.add_listener(self._due, EVENT_JOB_SUBMITTED)
+        self._scheduler.add_listener(self._on_job_error, EVENT_JOB_ERROR)
+        self._scheduler.add_listener(self._count_missed, EVENT_JOB_SUBMITTED)
         self._is_stopped = False
         self._every: dict[str, timedelta] = {}
         now = clock()
@@ -107,7 +107,7 @@ class Scheduler:
         """Start running the jobs on the current event loop."""
         self._scheduler.start()
 
-    def pull(self, name: str) -> None:
+    def run_now(self, name: str) -> None:
         """Run the job as soon as possible, between two steps of the node. It then continues at its usual interval."""
         if not self._is_stopped:
             self._scheduler.modify_job(name, next_run_time=self._time.now())
@@ -120,11 +120,11 @@ class Scheduler:
         self._scheduler.pause()
         self._scheduler.shutdown(wait=False)
 
-    def _failed(self, event: Any) -> None:
+    def _on_job_error(self, event: Any) -> None:
         self.errors_total += 1
         self._log("job_failed", {"job": event.job_id, "error": repr(event.exception)})
 
-    def _due(self, event: Any) -> None:
+    def _count_missed(self, event: Any) -> None:
         """Count missed runs. APScheduler coalesces them into one late run and does not report them as missed."""
         late = self._time.now() - event.scheduled_run_times[-1]
         self.missed_total += late // self._every[event.job_id]

@@ -29,7 +29,7 @@ from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.driver import Driver
 from kvbus.runtime.http import HttpServer, http_app, listen_http
-from kvbus.runtime.joining import joined
+from kvbus.runtime.joining import join_cluster
 from kvbus.runtime.logs import configure_logs
 from kvbus.runtime.metrics import NodeCollector, registry_for
 from kvbus.runtime.open_files import raise_open_files_limit
@@ -37,13 +37,13 @@ from kvbus.runtime.process_worker import ProcessWorker
 from kvbus.runtime.rejoining import discard_former_member
 from kvbus.runtime.resources import resources
 from kvbus.runtime.scheduler import Scheduler
-from kvbus.runtime.systemd import tell_serving
+from kvbus.runtime.systemd import notify_ready
 from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
 
-_TROUBLES = ("damaged", "job_failed", "read_only")
+_WARNING_EVENTS = ("damaged", "job_failed", "read_only")
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
@@ -114,7 +114,7 @@ class Server:
     def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
         """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
-        return joined(self._config, self._event, members, voter)
+        return join_cluster(self._config, self._event, members, voter)
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
@@ -137,7 +137,7 @@ class Server:
             clock=monotonic,
             on_sync=self._metrics.fsync_seconds.observe,
         )
-        self._keep_modes(engine)
+        self._check_modes(engine)
         directory = self._directory
         assembly = assemble(
             config,
@@ -151,15 +151,15 @@ class Server:
         node, transport = assembly.node, self._open_transport(assembly, listen)
         driver = Driver(node, transport, engine, trace=self._event, fatal=self._fatal)
         step_jobs = [
-            Job(name=name, every_seconds=every, run=partial(driver.begin, name))
+            Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()
         ]
         watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=self._watch_directory)
         scheduler = Scheduler([*assembly.jobs, *step_jobs, watch], self._event)
         driver.on_new_job = lambda name, every: scheduler.add(
-            Job(name=name, every_seconds=every, run=partial(driver.begin, name))
+            Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
         )
-        engine.when_full(lambda: scheduler.pull(FLUSH_JOB))
+        engine.when_full(lambda: scheduler.run_now(FLUSH_JOB))
 
         def world() -> dict[str, float]:
             counters: dict[str, float] = dict(transport.counters())
@@ -178,7 +178,7 @@ class Server:
         driver.start()
         scheduler.start()
         self._event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
-        tell_serving()
+        notify_ready()
         await self._stop.wait()
         await self._drain(node, driver, transport)
         scheduler.stop()
@@ -207,12 +207,12 @@ class Server:
             keys=Path(config.keys) if config.keys else None,
         )
 
-    def _keep_modes(self, engine: Engine) -> None:
+    def _check_modes(self, engine: Engine) -> None:
         """Check that each keyspace has the mode in which its data was written."""
         spaces, partitions = self._config.keyspaces, self._config.partitions
         modes = {name: keyspace.mode for name, keyspace in spaces.items()}
         has_data = partial(has_keys, engine, partitions=partitions)
-        self._directory.keep_modes(modes, lambda name: has_data(spaces[name]))
+        self._directory.record_modes(modes, lambda name: has_data(spaces[name]))
 
     def _watch_directory(self) -> None:
         """Exit if the data directory was moved or deleted, because writes acknowledged from then on would be lost."""
@@ -228,22 +228,22 @@ class Server:
         """Finish the requests in flight, up to a time limit. New requests are redirected to other nodes."""
         self._event("stopping", {"pending": node.pending()})
         node.stopping = True
-        driver.begin(STOP_JOB)
+        driver.run_job(STOP_JOB)
         give_up = monotonic() + _DRAIN_SECONDS
         # Requests that were sent just before the stop are still in transit and also need a reply.
         await asyncio.sleep(_LAST_REQUESTS_SECONDS)
-        while (node.pending() or transport.more_waits) and monotonic() < give_up:
+        while (node.pending() or transport.has_pending_input) and monotonic() < give_up:
             await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
     def _close(self, assembly: Assembly, engine: Engine) -> None:
         """Sync the engine and pass the epoch lease on to the next start. Only a clean shutdown may pass it on."""
         engine.close()
-        self._directory.hand_over(assembly)
+        self._directory.save_lease(assembly)
         self._disk.close()
         self._event("stopped", {})
 
     def _event(self, event: str, fields: dict[str, object]) -> None:
-        if event in _TROUBLES:
+        if event in _WARNING_EVENTS:
             logger.warning(event, **fields)
         else:
             logger.info(event, **fields)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _STDERR = 2
-_MOST_WAITING = 4096
+_MAX_QUEUED_WRITES = 4096
 _LAST_WORDS_SECONDS = 1.0
 _MOST_FILE_BYTES = 8 << 20
 
@@ -48,7 +48,7 @@ class BackgroundWriter(RawIOBase):
         # Unlike other queues, SimpleQueue is reentrant. A put may be interrupted by another put, for example when a
         # destructor issues a warning.
         self._waiting: SimpleQueue[bytes | Event] = SimpleQueue()
-        Thread(target=self._pass_on, name="standard error", daemon=True).start()
+        Thread(target=self._write_loop, name="standard error", daemon=True).start()
 
     def writable(self) -> bool:
         """Return True."""
@@ -65,7 +65,7 @@ class BackgroundWriter(RawIOBase):
     def write(self, data: ReadableBuffer, /) -> int:
         """Queue ``data``, or drop it if the queue is full."""
         taken = bytes(data)
-        if self._waiting.qsize() < _MOST_WAITING:
+        if self._waiting.qsize() < _MAX_QUEUED_WRITES:
             self._waiting.put(taken)
         return len(taken)
 
@@ -81,7 +81,7 @@ class BackgroundWriter(RawIOBase):
             self.drain()
         super().close()
 
-    def _pass_on(self) -> None:
+    def _write_loop(self) -> None:
         is_cut = False
         while True:
             taken = self._waiting.get()
@@ -94,10 +94,10 @@ class BackgroundWriter(RawIOBase):
                 while written < len(data):
                     written += os.write(self._target, data[written:])
                 if self._file is not None and os.fstat(self._target).st_size >= _MOST_FILE_BYTES:
-                    self._begin_anew(self._file)
+                    self._rotate(self._file)
             is_cut = written < len(data) and (is_cut or written > 0)
 
-    def _begin_anew(self, file: str) -> None:
+    def _rotate(self, file: str) -> None:
         """Rotate the log file. It is renamed rather than copied, because the disk may have no space for a copy."""
         if not os.path.samestat(os.stat(file), os.fstat(self._target)):
             # The directory was moved, so this path may now be another process's file.

@@ -7,7 +7,7 @@ import socket
 from contextlib import suppress
 
 
-def tell_serving() -> None:
+def notify_ready() -> None:
     """Notify the service manager, if there is one, that the node is serving."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address.startswith(("/", "@")):

@@ -29,9 +29,9 @@ CLUSTER_FILE, CLIENTS_FILE = "cluster.key", "clients.toml"
 KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
 """The name of the client that is created together with the cluster key."""
-_OF_A_CLIENT = ("key", "role", "keyspaces")
+_CLIENT_FIELDS = ("key", "role", "keyspaces")
 # A secret that an orchestrator mounts is owned by root and readable by the program's group, so allow that case.
-_OTHERS, _OTHERS_OF_ROOT = 0o077, 0o037
+_FORBIDDEN_BITS, _FORBIDDEN_BITS_IF_ROOT_OWNED = 0o077, 0o037
 
 
 class KeyPair(NamedTuple):
@@ -115,8 +115,8 @@ def read_table(path: Path) -> Mapping[str, object]:
 
 def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
     for key in table:
-        if key not in _OF_A_CLIENT:
-            raise ConfigError(f"{path}: [{name}] {key} is unknown; valid fields: {', '.join(_OF_A_CLIENT)}")
+        if key not in _CLIENT_FIELDS:
+            raise ConfigError(f"{path}: [{name}] {key} is unknown; valid fields: {', '.join(_CLIENT_FIELDS)}")
     role, keyspaces = table.get("role"), table.get("keyspaces")
     if not isinstance(role, str) or role not in ROLES:
         raise ConfigError(f"{path}: [{name}] role must be one of {', '.join(ROLES)}")
@@ -132,7 +132,7 @@ def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
 def _read_secret(path: Path) -> Mapping[str, object]:
     table = read_table(path)
     found = path.stat()
-    if found.st_mode & (_OTHERS if found.st_uid or not os.geteuid() else _OTHERS_OF_ROOT):
+    if found.st_mode & (_FORBIDDEN_BITS if found.st_uid or not os.geteuid() else _FORBIDDEN_BITS_IF_ROOT_OWNED):
         raise ConfigError(f"{path} can be read by others; restrict it with: chmod 600 {shell_word(path)}")
     return table
 

@@ -26,8 +26,8 @@ from kvbus.security.key_files import (
 from kvbus.system.text_files import decoded
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_OF_THE_CLUSTER = "# The cluster's secret key. Every node needs this file. Do not give it to clients.\n"
-_OF_THE_CLIENTS = "# The clients and their permissions. This file has no secrets. Nodes reload it on change.\n"
+_CLUSTER_HEADER = "# The cluster's secret key. Every node needs this file. Do not give it to clients.\n"
+_CLIENTS_HEADER = "# The clients and their permissions. This file has no secrets. Nodes reload it on change.\n"
 _SECRET_MODE, _PUBLIC_MODE = 0o600, 0o644
 
 
@@ -44,8 +44,8 @@ def make_cluster(folder: Path) -> None:
     is_new = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
-        _write_own(folder, [_new_pair()])
-        _write(folder / CLIENTS_FILE, _OF_THE_CLIENTS, _PUBLIC_MODE)
+        _write_cluster_file(folder, [_new_pair()])
+        _write(folder / CLIENTS_FILE, _CLIENTS_HEADER, _PUBLIC_MODE)
         add_client(folder, FIRST_CLIENT, "admin", ())
     except BaseException:
         # Remove partial results, which would block both a new attempt and the addition of clients.
@@ -74,7 +74,7 @@ def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> 
     own = _new_pair()
     only = f"keyspaces = [{', '.join(map(_quoted, keyspaces))}]\n" if keyspaces else ""
     entry = f'\n[{name}]\nkey = "{own.public.decode()}"\nrole = "{role}"\n{only}'
-    return _give_key(folder, name, own, _text(clients).rstrip("\n") + "\n" + entry)
+    return _install_client_key(folder, name, own, _text(clients).rstrip("\n") + "\n" + entry)
 
 
 def replace_client_key(folder: Path, name: str) -> Path:
@@ -87,7 +87,7 @@ def replace_client_key(folder: Path, name: str) -> Path:
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     own, text = _new_pair(), _text(clients)
     before, after = f'"{keys[0]}"', f'"{own.public.decode()}", "{keys[0]}"'
-    return _give_key(folder, name, own, text.replace(before, after if len(keys) > 1 else f"[{after}]", 1))
+    return _install_client_key(folder, name, own, text.replace(before, after if len(keys) > 1 else f"[{after}]", 1))
 
 
 def drop_old_client_keys(folder: Path, name: str) -> int:
@@ -131,18 +131,18 @@ def _write_cluster(folder: Path, pairs: Sequence[KeyPair]) -> None:
     """Replace the cluster's keys, and update the clients' credentials files in the same directory."""
     servers, before = tuple(pair.public for pair in pairs), {pair.public for pair in cluster_keys(folder)}
     clients = {path: client_key(path) for path in folder.glob("*.key") if path.name != CLUSTER_FILE}
-    _write_own(folder, pairs)
+    _write_cluster_file(folder, pairs)
     for path, key in clients.items():
         # The directory may also contain credentials for other clusters.
         if before.intersection(key.servers):
             _write_client(path, ClientKey(servers, key.own))
 
 
-def _write_own(folder: Path, pairs: Sequence[KeyPair]) -> None:
-    _write(folder / CLUSTER_FILE, f"{_OF_THE_CLUSTER}secret = {_listed([pair.secret for pair in pairs])}\n")
+def _write_cluster_file(folder: Path, pairs: Sequence[KeyPair]) -> None:
+    _write(folder / CLUSTER_FILE, f"{_CLUSTER_HEADER}secret = {_listed([pair.secret for pair in pairs])}\n")
 
 
-def _give_key(folder: Path, name: str, own: KeyPair, clients: str) -> Path:
+def _install_client_key(folder: Path, name: str, own: KeyPair, clients: str) -> Path:
     """Write a client's new credentials and then ``clients.toml``, so that nodes never list a key that was lost."""
     path = folder / f"{name}.key"
     servers = tuple(pair.public for pair in cluster_keys(folder))

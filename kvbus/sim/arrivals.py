@@ -14,9 +14,9 @@ class Arrivals:
     def __init__(self, intake: Intake) -> None:
         self._intake = intake
         self._has_requests = self.is_filling = self.has_left = False
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self.links: list[tuple[NodeIndex, bool]] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
@@ -40,5 +40,5 @@ class Arrivals:
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
         tick.is_filling, tick.has_left, tick.reached_by = self.is_filling, self.has_left, self.reached_by
         has_requests, self._has_requests, self.is_filling = self._has_requests, False, False
-        self._begin()
-        return self._intake.hand_over(tick) if has_requests else []
+        self._reset()
+        return self._intake.drain_into(tick) if has_requests else []

@@ -8,7 +8,7 @@ from random import Random
 from typing import Protocol
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
 from kvbus.client.sync.operations import BlockingOperations
@@ -57,12 +57,12 @@ class ClientShell:
         self._flush_planned = self._sweep_planned = False
         network.seat(end, beside)
         network.appear(end)
-        self._follow()
+        self._sync_connections()
 
     def submit(self, operation: Operation) -> None:
         """Submit an operation. Operations that are submitted at the same instant are batched into shared frames."""
         self.machine.submit(operation)
-        self._plan()
+        self._schedule()
 
     def take_reply(self, address: str, life: int, body: bytes) -> None:
         """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
@@ -76,7 +76,7 @@ class ClientShell:
             self._network.disconnect(self._connections.pop(address))
             self._link_changed(address, False)
             self.machine.links.changed = True
-            self._follow()
+            self._sync_connections()
 
     def close(self) -> None:
         """Complete the operations in flight and close all connections."""
@@ -86,7 +86,7 @@ class ClientShell:
         self._connections.clear()
         self._network.vanish(self.end, says_goodbye=True)
 
-    def _follow(self) -> None:
+    def _sync_connections(self) -> None:
         links = self.machine.links
         if not links.changed:
             return
@@ -104,14 +104,14 @@ class ClientShell:
 
     def _link_changed(self, address: str, is_up: bool) -> None:
         self.machine.link_changed(address, LinkState.CONNECTED if is_up else LinkState.DOWN, self.timeline.now)
-        self._plan()
+        self._schedule()
 
     def _received(self, address: str, body: bytes) -> None:
         self.machine.received(address, body, self.timeline.now)
-        self._follow()
-        self._plan()
+        self._sync_connections()
+        self._schedule()
 
-    def _plan(self) -> None:
+    def _schedule(self) -> None:
         if self.machine.sendable and not self._flush_planned:
             self._flush_planned = True
             self.timeline.at(self.timeline.now, self._flush)
@@ -127,12 +127,12 @@ class ClientShell:
             arrive = partial(self._port.deliver, connection.far, self.end, connection.lives, body)
             if not self._network.send(connection, True, arrive):
                 self.machine.not_sent(request_id, now)
-        self._plan()
+        self._schedule()
 
     def _sweep(self) -> None:
         self._sweep_planned = False
         self.machine.sweep(self.timeline.now)
-        self._plan()
+        self._schedule()
 
 
 class SimClient(BlockingOperations):
@@ -156,7 +156,10 @@ class SimClient(BlockingOperations):
         deadline_ms: int = 5000,
     ) -> None:
         super().__init__(
-            Terms(keyspace, deadline_ms, PLAIN), lambda: shell.timeline.now, self._rest, Random(shell.end).random
+            RequestParams(keyspace, deadline_ms, NO_OPTIONS),
+            lambda: shell.timeline.now,
+            self._rest,
+            Random(shell.end).random,
         )
         self._shell = shell
         self._pass_time = pass_time

@@ -61,12 +61,12 @@ class MemoryDisk:
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
         """Read ``size`` bytes at ``offset``. A size of -1 reads to the end of the file."""
-        file = self._found(path)
+        file = self._lookup(path)
         return file.read(path, offset, len(file.data) if size < 0 else size)
 
     def open(self, path: str) -> MemoryReadFile:
         """Open the file for reading."""
-        return MemoryReadFile(self._found(path), path)
+        return MemoryReadFile(self._lookup(path), path)
 
     def create(self, path: str, *, fill_step_bytes: int = 0) -> MemoryFile:
         """Create a file for appending."""
@@ -80,7 +80,7 @@ class MemoryDisk:
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
         """Overwrite the file with zeros and rename it to ``target``."""
         self.check(self.fail_write)
-        file = self._found(path)
+        file = self._lookup(path)
         self.files.pop(BLANK_NAME, None)
         self.files[BLANK_NAME] = file
         del self.files[path]
@@ -99,7 +99,7 @@ class MemoryDisk:
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> MemoryFile:
         """Open a blank file for appending."""
-        file = self._found(path)
+        file = self._lookup(path)
         file.begin(fill_step_bytes)
         return file
 
@@ -120,7 +120,7 @@ class MemoryDisk:
 
     def sync(self, path: str) -> None:
         """Fsync the file, including data that another process wrote."""
-        self._found(path).sync()
+        self._lookup(path).sync()
 
     def sync_folder(self, folder: str = "") -> None:
         """Make the directory entries of ``folder`` durable."""
@@ -132,7 +132,7 @@ class MemoryDisk:
     def remove(self, path: str) -> None:
         """Truncate the file to half its size and then remove it, so that a crash can interrupt the removal."""
         self.check(self.fail_write)
-        file = self._found(path)
+        file = self._lookup(path)
         if sum(other is file for other in self.files.values()) == 1:
             file.shorten(len(file.data) // 2)
             self.on_step()
@@ -208,7 +208,7 @@ class MemoryDisk:
         }
         return image
 
-    def _found(self, path: str) -> MemoryFile:
+    def _lookup(self, path: str) -> MemoryFile:
         if path not in self.files:
             raise FileNotFoundError(path)
         return self.files[path]

@@ -15,7 +15,7 @@ class Greetings:
 
     def __init__(self, processes: Mapping[int, Process], tell: Callable[[str, str], object]) -> None:
         self._processes = processes
-        self._tell = tell
+        self._log_event = tell
 
     def greet(self, near: NodeIndex, far: NodeIndex) -> bool:
         """Exchange near's hello and far's welcome, and return whether both were accepted.
@@ -28,7 +28,7 @@ class Greetings:
             # first frame.
             return False
         hello = greeter.assembly.handshake.hello_to(greeted.config.name)
-        refusal = self._judged(greeted, hello, "hello")
+        refusal = self._validate_hello(greeted, hello, "hello")
         if refusal is not None:
             if refusal.has_left:
                 greeter.arrivals.has_left = True
@@ -37,22 +37,22 @@ class Greetings:
             return False
         greeted.take_hello(near)
         welcome = greeted.assembly.handshake.hello_to(greeter.config.name)
-        if self._judged(greeter, welcome, "welcome") is not None:
+        if self._validate_hello(greeter, welcome, "welcome") is not None:
             return False
         if far >= len(greeter.topology.members):
             # An emptied or restored node does not know this member yet, so a real one would have no link to it.
             return False
         greeter.arrivals.peer_epochs.append((far, welcome.epoch))
-        greeter.take_welcome(greeted.assembly.handshake.is_to_fill(hello))
+        greeter.take_welcome(greeted.assembly.handshake.needs_rebuild(hello))
         return True
 
-    def _judged(self, judge: Process, hello: Hello, kind: str) -> Refusal | None:
+    def _validate_hello(self, judge: Process, hello: Hello, kind: str) -> Refusal | None:
         """Let ``judge`` validate a peer's hello, and persist the peer's identity if it has changed."""
         handshake = judge.assembly.handshake
         before = handshake.known.get(hello.name)
-        refusal = handshake.judge(hello)
+        refusal = handshake.check_hello(hello)
         if refusal is not None:
-            self._tell(judge.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
+            self._log_event(judge.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
         elif handshake.known[hello.name] != before:
             judge.remember_peers()
         return refusal

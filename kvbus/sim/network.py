@@ -32,8 +32,8 @@ SILENCE_SECONDS = 1.5
 _SILENCE_JITTER_SECONDS = 0.5
 _GOODBYE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
-_REPEAT_SECONDS = (0.2, 0.7)
-_AGAIN_SECONDS = (0.01, 2.0)
+_RETRANSMIT_SECONDS = (0.2, 0.7)
+_DUPLICATE_DELAY_SECONDS = (0.01, 2.0)
 """The maximum delays of a duplicate, which arrives either immediately or after the replies to the original."""
 _DELAY_SECONDS = 0.0002
 _DELAY_SPREAD_SECONDS = 0.0018
@@ -117,7 +117,7 @@ class Network:
         is called with True when the connection is established and with False when it is lost.
         """
         connection = self._connections[near, far] = Connection(near, far, greet, on_change)
-        self._consider(connection)
+        self._schedule_connect(connection)
         return connection
 
     def disconnect(self, connection: Connection) -> None:
@@ -147,7 +147,7 @@ class Network:
         if self._rules:
             rule = self._rules.get(self._way(connection, forth))
             if rule is not None:
-                return self._send_badly(connection, forth, arrive, delay, rule)
+                return self._send_with_faults(connection, forth, arrive, delay, rule)
         at = max(self._timeline.now + delay, connection.latest[forth])
         connection.latest[forth] = at
         self._timeline.at(at, partial(self._arrive, connection, life, forth, arrive))
@@ -159,55 +159,55 @@ class Network:
         Its incoming connections are re-established, and old messages are dropped.
         """
         self._present[end] = None
-        for connection in self._of(end):
+        for connection in self._connections_of(end):
             if connection.far == end:
                 connection.life, connection.silent_since = None, None
                 if connection.is_up:
                     self._lose_soon(connection, _GOODBYE_SECONDS)
-            self._consider(connection)
+            self._schedule_connect(connection)
 
     def vanish(self, end: int, *, says_goodbye: bool) -> None:
         """Remove the process at ``end``. Without ``says_goodbye``, its peers notice only through missed heartbeats."""
         self._present.pop(end, None)
         self._paused.pop(end, None)
-        for connection in self._of(end):
+        for connection in self._connections_of(end):
             if connection.near == end:
                 connection.is_up = connection.trying = False
             elif connection.is_up:
                 if says_goodbye and not self._is_blocked(connection):
                     self._lose_soon(connection, _GOODBYE_SECONDS)
                 else:
-                    self._fall_silent(connection)
+                    self._start_heartbeat_timeout(connection)
 
     def pause(self, end: int) -> None:
         """Mark the process at ``end`` as paused, so that it misses heartbeats."""
         self._paused[end] = None
-        for connection in self._of(end):
-            self._fall_silent(connection)
+        for connection in self._connections_of(end):
+            self._start_heartbeat_timeout(connection)
 
     def resume(self, end: int) -> None:
         """Mark the process at ``end`` as running again."""
         self._paused.pop(end, None)
-        self._mend(self._of(end))
+        self._recover(self._connections_of(end))
 
     def cut(self, ways: Iterable[Way]) -> None:
         """Block all messages along ``ways``."""
         self._cut.update(dict.fromkeys(ways))
         for connection in list(self._connections.values()):
             if self._is_blocked(connection):
-                self._fall_silent(connection)
+                self._start_heartbeat_timeout(connection)
 
     def heal(self) -> None:
         """Remove all network partitions and rules."""
         self._cut.clear()
         self._rules.clear()
-        self._mend(list(self._connections.values()))
+        self._recover(list(self._connections.values()))
 
     def rule(self, ways: Iterable[Way], rule: BadLine) -> None:
         """Apply the faults in ``rule`` to the messages along ``ways``."""
         self._rules.update(dict.fromkeys(ways, rule))
 
-    def _of(self, end: int) -> list[Connection]:
+    def _connections_of(self, end: int) -> list[Connection]:
         return [each for each in self._connections.values() if end in (each.near, each.far)]
 
     def _way(self, connection: Connection, forth: bool) -> Way:
@@ -226,7 +226,7 @@ class Network:
         ends = (connection.near, connection.far)
         return any(end not in self._present or end in self._paused for end in ends) or self._is_blocked(connection)
 
-    def _send_badly(
+    def _send_with_faults(
         self, connection: Connection, forth: bool, arrive: Callable[[], object], delay: float, rule: BadLine
     ) -> bool:
         if rule.clog:
@@ -244,7 +244,7 @@ class Network:
             connection.latest[forth] = at
         for _ in range(2 if rng.random() < rule.duplicate else 1):
             self._timeline.at(at, partial(self._arrive, connection, life, forth, arrive))
-            at += rng.random() * rng.choice(_AGAIN_SECONDS)
+            at += rng.random() * rng.choice(_DUPLICATE_DELAY_SECONDS)
         return True
 
     def _arrive(self, connection: Connection, life: object, forth: bool, arrive: Callable[[], object]) -> None:
@@ -255,7 +255,7 @@ class Network:
         else:
             arrive()
 
-    def _consider(self, connection: Connection) -> None:
+    def _schedule_connect(self, connection: Connection) -> None:
         """Schedule a connection attempt if the connection is down and can be established now."""
         if not connection.is_up and not connection.trying and not self._is_broken(connection):
             connection.trying = True
@@ -269,14 +269,14 @@ class Network:
         if not is_kept or connection.is_up or self._is_broken(connection):
             return
         if not connection.greet() or connection.far not in self._present:
-            self._consider(connection)
+            self._schedule_connect(connection)
             return
         connection.is_up, connection.life, connection.silent_since = True, object(), None
         connection.lives += 1
         connection.held.clear()
         connection.on_change(True)
 
-    def _fall_silent(self, connection: Connection) -> None:
+    def _start_heartbeat_timeout(self, connection: Connection) -> None:
         if not connection.is_up or connection.silent_since is not None:
             return
         mark = connection.silent_since = object()
@@ -298,17 +298,17 @@ class Network:
         self.lost_messages += len(connection.held)
         connection.held.clear()
         connection.on_change(False)
-        self._consider(connection)
+        self._schedule_connect(connection)
 
-    def _mend(self, connections: list[Connection]) -> None:
+    def _recover(self, connections: list[Connection]) -> None:
         for connection in connections:
             if self._is_broken(connection):
                 continue
             connection.silent_since = None
             if connection.held:
                 held, connection.held = connection.held, []
-                at = self._timeline.now + self._rng.uniform(*_REPEAT_SECONDS)
+                at = self._timeline.now + self._rng.uniform(*_RETRANSMIT_SECONDS)
                 for forth, arrive in held:
                     connection.latest[forth] = max(connection.latest[forth], at)
                     self._timeline.at(at, partial(self._arrive, connection, connection.life, forth, arrive))
-            self._consider(connection)
+            self._schedule_connect(connection)

@@ -29,7 +29,7 @@ class PlainClient:
         self._network = network
         self._port = port
         self._ids = count(1)
-        self._open: dict[int, Then] = {}
+        self._in_flight: dict[int, Then] = {}
         network.seat(end, node)
         network.appear(end)
         self._connection = network.connect(end, node, greet=lambda: True, on_change=self._link_changed)
@@ -51,7 +51,7 @@ class PlainClient:
         if not self._network.send(connection, True, arrive):
             then(_UNSENT)
             return
-        self._open[number] = then
+        self._in_flight[number] = then
         self._timeline.at(self._timeline.now + patience, partial(self._settle, number, None))
 
     def take_reply(self, address: str, life: int, body: bytes) -> None:
@@ -66,11 +66,11 @@ class PlainClient:
         self._settle(number, reply)
 
     def _settle(self, number: int, reply: Fields | None) -> None:
-        then = self._open.pop(number, None)
+        then = self._in_flight.pop(number, None)
         if then is not None:
             then(reply)
 
     def _link_changed(self, is_up: bool) -> None:
         if not is_up:
-            for number in list(self._open):
+            for number in list(self._in_flight):
                 self._settle(number, None)

@@ -124,7 +124,7 @@ class Process:
         self.directory = DataDirectory(
             disk,
             config,
-            self._tell,
+            self._log_event,
             wall_ms=self.clock.wall_ms() + self.waited_ms,
             mint=lambda: f"{self._rng.getrandbits(128):032x}",
             join=self._join,
@@ -138,7 +138,7 @@ class Process:
         self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
         directory = self.directory
         spaces = directory.config.keyspaces
-        directory.keep_modes(
+        directory.record_modes(
             {name: keyspace.mode for name, keyspace in spaces.items()},
             lambda name: has_keys(self.engine, spaces[name], directory.config.partitions),
         )
@@ -152,42 +152,42 @@ class Process:
         self._wake_at, self._missed_wake = inf, False
         # Actions that are deferred while a commit is in progress or the process is paused.
         self._waiting: list[Callable[[], object]] = []
-        self._falls: Callable[[], None] | None = None
+        self._crash_in_commit: Callable[[], None] | None = None
         for job in self.assembly.jobs:
-            self._plan_job(job, life)
+            self._schedule_job(job, life)
         for name, every in self.assembly.step_jobs.items():
-            self._plan_job(Job(name=name, every_seconds=every, run=partial(self._begin, name)), life)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), life)
         if config.storage.sync == "interval":
-            self._plan_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), life)
+            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), life)
 
     def kill(self) -> None:
         """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
         if self._life is not None:
-            self._break_off()
+            self._run_until_crash()
             self.disk = self.disk.kill()
-            self._end(says_goodbye=True)
+            self._exit(says_goodbye=True)
 
     def lose_power(self) -> None:
         """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
         if self._life is not None:
-            self._break_off()
+            self._run_until_crash()
             self.disk = self.disk.crash(self._rng)
             self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
-            self._end(says_goodbye=False)
+            self._exit(says_goodbye=False)
 
     def fall_in_commit(self, *, loses_power: bool) -> None:
         """Crash the process during its next commit, by a power failure if ``loses_power`` and otherwise by SIGKILL."""
-        self._falls = self.lose_power if loses_power else self.kill
+        self._crash_in_commit = self.lose_power if loses_power else self.kill
 
     def outlive_commits(self) -> None:
         """Cancel the crash that :meth:`fall_in_commit` scheduled."""
-        self._falls = None
+        self._crash_in_commit = None
 
     def stop(self) -> None:
         """Begin a clean shutdown: finish the requests in flight, close the engine and hand over the lease."""
         if self._life is not None and not self.node.stopping:
             self.node.stopping = True
-            self._begin(STOP_JOB)
+            self._queue_job(STOP_JOB)
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
 
     def tidy(self, order: str) -> None:
@@ -214,33 +214,33 @@ class Process:
             self.is_paused = False
             if self._commit_ended:
                 self._end_commit()
-            self._go_on()
+            self._run_deferred()
 
     def run_clock_at(self, rate: float) -> None:
         """Change the rate of the monotonic clock, and reschedule the pending wake-up to match."""
         self.clock.run_at(rate)
         if self._life is not None and self._wake_at < inf:
-            self._plan_wake(self._wake_at)
+            self._schedule_wake(self._wake_at)
 
     def take_link(self, peer: NodeIndex, is_up: bool) -> None:
         """Report that the outgoing connection to ``peer`` was established or lost."""
         if self._life is not None:
             self.arrivals.links.append((peer, is_up))
-            self._arrived()
+            self._process_input()
 
     def take_fence(self, reason: str) -> None:
         """Report that a peer has fenced this process, because it does not accept it as the member of that name."""
         self.arrivals.fences.append(reason)
-        self._arrived()
+        self._process_input()
 
     def take_hello(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has connected to this process and has been accepted."""
         self.arrivals.reached_by.append(peer)
-        self._arrived()
+        self._process_input()
 
     def take_welcome(self, fills: bool) -> None:
         """Report that a peer has accepted this process. ``fills`` means that its data directory needs a rebuild."""
-        if self.assembly.handshake.welcomed(fills):
+        if self.assembly.handshake.handle_welcome(fills):
             self.remember_peers()
         self.arrivals.is_filling = self.assembly.handshake.filling
 
@@ -248,33 +248,33 @@ class Process:
         """Deliver a message from a peer."""
         if self._life is not None:
             self.arrivals.frames += [(peer, frame) for frame in frames]
-            self._arrived()
+            self._process_input()
 
     def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Deliver a batch of requests from one client."""
         if self._life is not None:
             self.arrivals.take_requests(routing_id, bodies)
-            self._arrived()
+            self._process_input()
 
     def remember_peers(self) -> None:
         """Persist the peers that the handshake has seen, as a real node does."""
         self.directory.remember_peers(self.assembly.handshake)
 
-    def _tell(self, event: str, fields: dict[str, object]) -> None:
+    def _log_event(self, event: str, fields: dict[str, object]) -> None:
         self._trace.tell(self._timeline.now, self.config.name, event, fields)
 
-    def _go_on(self) -> None:
+    def _run_deferred(self) -> None:
         """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
         waiting, self._waiting = self._waiting, []
         for act in waiting:
             if self._life is not None:
                 self._between_steps(act)
         if self._life is not None:
-            self._arrived()
+            self._process_input()
             if self._missed_wake:
-                self._woken(self._wake_at)
+                self._on_wake(self._wake_at)
 
-    def _arrived(self) -> None:
+    def _process_input(self) -> None:
         if self.arrivals and not self._is_busy and not self.is_paused:
             tick = self._tick()
             for refused in self.arrivals.hand_over(tick):
@@ -298,27 +298,27 @@ class Process:
             request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
             self._answer(request.call)
         for name, every in out.new_jobs.items():
-            self._plan_job(Job(name=name, every_seconds=every, run=partial(self._begin, name)), self._life)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._life)
         if out.is_renewed:
             self._on_renewed()
         if out.filled:
-            self.assembly.handshake.filled()
+            self.assembly.handshake.mark_rebuilt()
             self.remember_peers()
         for event, fields in out.traces:
-            self._tell(event, fields)
+            self._log_event(event, fields)
         if out.commit:
             self._is_busy = True
-            self._after(self._rng.uniform(*self.sync_seconds), self._falls or self._end_commit)
+            self._after(self._rng.uniform(*self.sync_seconds), self._crash_in_commit or self._end_commit)
         if out.wake_at is not None and out.wake_at < self._wake_at:
             self._wake_at = out.wake_at
-            self._plan_wake(out.wake_at)
+            self._schedule_wake(out.wake_at)
 
-    def _plan_wake(self, due: float) -> None:
+    def _schedule_wake(self, due: float) -> None:
         # Timers fire slightly late, so that rounding between the two clocks can never make them fire early.
         wait = max(self.clock.instant_of(due) - self._timeline.now, 0.0) + _TIMER_SECONDS
-        self._after(wait, partial(self._woken, due))
+        self._after(wait, partial(self._on_wake, due))
 
-    def _woken(self, due: float) -> None:
+    def _on_wake(self, due: float) -> None:
         """Run a timer tick, unless the wake-up has been superseded or must be deferred."""
         if due != self._wake_at or due == inf:
             return
@@ -327,7 +327,7 @@ class Process:
             return
         if self.clock.monotonic() < due:
             # The clock has slowed down since this wake-up was scheduled.
-            self._plan_wake(due)
+            self._schedule_wake(due)
             return
         self._wake_at = inf
         self._step(self._tick())
@@ -350,7 +350,7 @@ class Process:
         for refused in self.arrivals.hand_over(done):
             self._answer(refused)
         self._step(done)
-        self._go_on()
+        self._run_deferred()
 
     def _answer(self, call: Call) -> None:
         body = encode_reply(call, self.config.limits.reply_bytes)
@@ -359,11 +359,11 @@ class Process:
         assert isinstance(origin, ClientOrigin)
         self._send_reply(origin.routing_id, body)
 
-    def _begin(self, job: str) -> None:
+    def _queue_job(self, job: str) -> None:
         self.arrivals.jobs.append(job)
-        self._arrived()
+        self._process_input()
 
-    def _plan_job(self, job: Job, life: object) -> None:
+    def _schedule_job(self, job: Job, life: object) -> None:
         def run() -> None:
             try:
                 job.run()
@@ -383,7 +383,7 @@ class Process:
         try:
             act()
         except ReadOnly as error:
-            self._tell("job_failed", {"error": str(error)})
+            self._log_event("job_failed", {"error": str(error)})
         except OSError as error:
             self._fail(error)
 
@@ -396,11 +396,11 @@ class Process:
         except OSError as error:
             self._fail(error)
             return
-        self.directory.hand_over(self.assembly)
+        self.directory.save_lease(self.assembly)
         self.disk = self.disk.kill()
-        self._end(says_goodbye=True)
+        self._exit(says_goodbye=True)
 
-    def _break_off(self) -> None:
+    def _run_until_crash(self) -> None:
         """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
         # The worker's results may have triggered a commit. If the crash interrupted the worker, nothing else may run.
         is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
@@ -409,11 +409,11 @@ class Process:
 
     def _fail(self, error: OSError) -> None:
         """Exit immediately, as a real process does after a failed fsync."""
-        self._tell("fatal", {"error": str(error)})
+        self._log_event("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
-        self._end(says_goodbye=True)
+        self._exit(says_goodbye=True)
 
-    def _end(self, *, says_goodbye: bool) -> None:
+    def _exit(self, *, says_goodbye: bool) -> None:
         self._life = None
         self._worker.close()
         self.is_paused = False

@@ -11,7 +11,7 @@ from kvbus.core.types import NodeIndex
 
 _HEAD = Struct("<Hd?d")
 _KEPT_EVENTS = 2000
-_PARTS_TOGETHER = 512
+_HASH_BATCH_PARTS = 512
 
 
 class Trace:
@@ -34,7 +34,7 @@ class Trace:
             parts += frames
         for topic, frame in out.published:
             parts += (topic, frame)
-        if len(parts) > _PARTS_TOGETHER:
+        if len(parts) > _HASH_BATCH_PARTS:
             self._flush()
 
     def reply(self, body: bytes) -> None:

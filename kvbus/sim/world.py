@@ -10,15 +10,15 @@ from random import Random
 from typing import cast
 
 from kvbus.client.machine.state_machine import Routing
-from kvbus.config.data_centres import Sites, emptiest
+from kvbus.config.data_centres import Sites, least_populated_dc
 from kvbus.config.loader import Listen, NodeConfig
-from kvbus.core.digests import copy_digests
-from kvbus.core.faults.partition_spec import Way, parted_ways
+from kvbus.core.digests import replica_digests
+from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.membership.features import FEATURES
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
@@ -35,7 +35,7 @@ from kvbus.sim.timeline import Timeline
 from kvbus.sim.trace import Trace
 
 _SETTLE_SECONDS = 5.0
-_ORDER_PAUSE_SECONDS = 1.0
+_ADMIN_RETRY_SECONDS = 1.0
 _DIRECTORY_WAIT_MS = 8_000_000
 _FIRST_CLIENT = 1000
 """The first network endpoint for clients. A node's endpoint is its node index, which starts at 0."""
@@ -102,7 +102,7 @@ class World:
         self._greetings = Greetings(self._process_of, self.tell)
         self._find_mode = find_mode
         self._waited_ms = 0
-        self._orderers: dict[str, PlainClient] = {}
+        self._admin_clients: dict[str, PlainClient] = {}
         # The number of admin commands that have been sent but not yet applied or rejected.
         self.open_orders = 0
         # The virtual time at which any node last learnt of a topology change.
@@ -116,7 +116,7 @@ class World:
         )  # fmt: skip
         first = topology_of(self._config, None)
         self._site_delay = site_delay
-        self._separate(first)
+        self._set_wan_latency(first)
         for name in self.names:
             self._add(name, first)
         for process in self.processes.values():
@@ -178,7 +178,7 @@ class World:
             fields["dc"] = self.dcs()[name]
         elif isinstance(self._config.replicas, Mapping):
             staying = (entry.member for entry in self.topology.state.entries if not (entry.is_leaving or entry.is_gone))
-            fields["dc"] = emptiest((each.dc for each in staying if not each.witness), self._config.replicas)
+            fields["dc"] = least_populated_dc((each.dc for each in staying if not each.witness), self._config.replicas)
 
         def start(reply: Mapping[str, object]) -> None:
             document = decode_document(cast("bytes", reply["document"]))
@@ -188,11 +188,11 @@ class World:
             else:
                 self.names.append(name)
             topology = topology_of(self._config, document)
-            self._separate(topology)
+            self._set_wan_latency(topology)
             process = self._add(name, topology, lambda members, known: (document, known or voter))
             self._connect(process)
             self.start(name)
-            self._orderers.pop(name, None)
+            self._admin_clients.pop(name, None)
             for client in self._clients.values():
                 if isinstance(client, ClientShell):
                     client.look_up_again(address_of(name))
@@ -223,7 +223,7 @@ class World:
 
         def answered(reply: Mapping[str, object] | None) -> None:
             if reply is None or not (reply["ok"] or cast("dict[str, object]", reply["error"])["code"] == "bad_request"):
-                self.timeline.at(self.timeline.now + _ORDER_PAUSE_SECONDS, order)
+                self.timeline.at(self.timeline.now + _ADMIN_RETRY_SECONDS, order)
                 return
             self.open_orders -= 1
             if reply["ok"]:
@@ -234,7 +234,7 @@ class World:
         def order(near: str = "") -> None:
             members = [name for name in self.members() if name in self.processes]
             near = near if near in members else self.rng.choice(members)
-            client = self._orderers.get(near) or self._orderers.setdefault(near, self.open_plain_client(near))
+            client = self._admin_clients.get(near) or self._admin_clients.setdefault(near, self.open_plain_client(near))
             client.ask({"op": op, "deadline_ms": 5000, **fields}, answered, patience=6.0)
 
         self.open_orders += 1
@@ -261,7 +261,7 @@ class World:
 
     def is_moving(self) -> bool:
         """Return whether rebalancing is in progress."""
-        return bool(moving(self.topology.state))
+        return bool(pending_moves(self.topology.state))
 
     def kill(self, name: str) -> None:
         """Crash a node as SIGKILL does.
@@ -324,9 +324,9 @@ class World:
         Raises:
             ConfigError: ``text`` does not describe a network partition.
         """
-        self.cut(parted_ways(text, self.names))
+        self.cut(parse_partition(text, self.names))
 
-    def cut(self, ways: Sequence[Way]) -> None:
+    def cut(self, ways: Sequence[LinkDirection]) -> None:
         """Block messages between nodes.
 
         Args:
@@ -335,7 +335,7 @@ class World:
         self.tell("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
         self.network.cut(self._ends(ways))
 
-    def rule(self, ways: Sequence[Way], rule: BadLine) -> None:
+    def rule(self, ways: Sequence[LinkDirection], rule: BadLine) -> None:
         """Inject message faults between nodes.
 
         Args:
@@ -451,7 +451,7 @@ class World:
 
     def _digests_at(self, process: Process, keyspace: str) -> dict[int, str]:
         try:
-            return copy_digests(process.engine, self.topology, process.index, process.node.keyspaces[keyspace])
+            return replica_digests(process.engine, self.topology, process.index, process.node.keyspaces[keyspace])
         except CorruptionError as error:
             return {-1: str(error)}
 
@@ -475,14 +475,14 @@ class World:
             send_peer=partial(self._send_peer, me), send_reply=partial(self._send_reply, me),
             publish=partial(self._publish, me), find_mode=self._find_mode,
             on_end=lambda goodbye: self.network.vanish(me, says_goodbye=goodbye),
-            on_renewed=lambda: self._renewed(process), join=join,
+            on_renewed=lambda: self._on_topology_change(process), join=join,
         )  # fmt: skip
         process.waited_ms = self._waited_ms
         return process
 
-    def _renewed(self, process: Process) -> None:
+    def _on_topology_change(self, process: Process) -> None:
         self.renewed_at = self.timeline.now
-        process.assembly.handshake.renewed()
+        process.assembly.handshake.topology_changed()
         self._connect(process)
 
     def _connect(self, process: Process) -> None:
@@ -513,12 +513,12 @@ class World:
         client, life = routing_id.split(b":")
         self._clients[int(client)].take_reply(address_of(self.name_of(me)), int(life), body)
 
-    def _separate(self, topology: Topology) -> None:
+    def _set_wan_latency(self, topology: Topology) -> None:
         places = [member.dc for member in topology.members]
         far = [(i, j) for i, here in enumerate(places) for j, there in enumerate(places) if here != there]
         self.network.separate(far, self._site_delay)
 
-    def _ends(self, ways: Sequence[Way]) -> list[tuple[int, int]]:
+    def _ends(self, ways: Sequence[LinkDirection]) -> list[tuple[int, int]]:
         index = self.topology.index
         return [(index[sender], index[receiver]) for sender, receiver in ways]
 

@@ -9,12 +9,12 @@ from multiprocessing.connection import wait as wait_for
 from threading import Thread
 
 
-def import_nothing_from_here() -> None:
+def exclude_cwd_from_child_imports() -> None:
     """Prevent child processes from importing modules from the working directory, such as a ``queue.py``."""
     os.environ["PYTHONSAFEPATH"] = "1"
 
 
-def serve_parent() -> None:
+def exit_with_parent() -> None:
     """Ignore SIGINT, which the parent handles, and exit when the parent exits."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = parent_process()

@@ -24,7 +24,7 @@ def resolve(host: str) -> list[str]:
     return list(dict.fromkeys(str(found[4][0]) for found in getaddrinfo(host, None, type=SOCK_STREAM)))
 
 
-class HostNames:
+class Resolver:
     """Resolves host names, with one thread per lookup, and caches the newest result.
 
     The threads are daemons, so they do not delay the exit of the process. If ``may_wait`` is true and no thread can be

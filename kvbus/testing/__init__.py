@@ -24,7 +24,7 @@ from kvbus.testing.visibility import visibility
 if TYPE_CHECKING:
     from kvbus.testing.harness.cluster import Cluster, NotConverged
 
-_OF_THE_HARNESS = ("Cluster", "NotConverged")
+_HARNESS_NAMES = ("Cluster", "NotConverged")
 
 __all__ = [
     "Cluster",
@@ -53,7 +53,7 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the harness on first use, so that the checkers depend only on the standard library."""
-    if name in _OF_THE_HARNESS:
+    if name in _HARNESS_NAMES:
         from kvbus.testing.harness import cluster
 
         return getattr(cluster, name)

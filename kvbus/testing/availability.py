@@ -12,7 +12,7 @@ from kvbus.testing.wording import counted, details_of, quoted, seconds
 
 DEFAULT_SHARE: Final = 0.999
 _SHOWN = 8
-_NOTHING = "no operation started in the time window"
+_EMPTY_WINDOW = "no operation started in the time window"
 
 
 def availability(
@@ -35,9 +35,9 @@ def availability(
     Returns:
         The verdict. It is undecided if no operation is selected.
     """
-    judged = _within(history, since, until, nodes)
+    judged = _select(history, since, until, nodes)
     if not judged:
-        return Verdict(checker="availability", ok=None, reason=_NOTHING, judged=0)
+        return Verdict(checker="availability", ok=None, reason=_EMPTY_WINDOW, judged=0)
     left = [each for each in judged if not each.answered]
     share = (len(judged) - len(left)) / len(judged)
     counters = {
@@ -55,7 +55,7 @@ def availability(
         ok=share >= at_least,
         reason=reason,
         judged=len(judged),
-        details=_shown(left),
+        details=_details(left),
         counters=counters,
     )
 
@@ -82,11 +82,11 @@ def refusal(
     Returns:
         The verdict. It is undecided if no operation is selected.
     """
-    judged = _within(history, since, until, nodes)
+    judged = _select(history, since, until, nodes)
     if not judged:
-        return Verdict(checker="refusal", ok=None, reason=_NOTHING, judged=0)
+        return Verdict(checker="refusal", ok=None, reason=_EMPTY_WINDOW, judged=0)
     answered = [each for each in judged if each.answered]
-    late = [each for each in judged if not each.answered and _lasted(each) > deadline_s]
+    late = [each for each in judged if not each.answered and _duration(each) > deadline_s]
     reason = f"all of {counted(len(judged), 'operation')} refused within {seconds(deadline_s)} s"
     if answered or late:
         reason = (
@@ -98,21 +98,21 @@ def refusal(
         ok=not answered and not late,
         reason=reason,
         judged=len(judged),
-        details=_shown([*answered, *late]),
+        details=_details([*answered, *late]),
         counters={"answered": len(answered), "late": len(late)},
     )
 
 
-def _within(history: History, since: float, until: float, nodes: Collection[str] | None) -> list[Operation]:
+def _select(history: History, since: float, until: float, nodes: Collection[str] | None) -> list[Operation]:
     return [
         each for each in history.operations if since <= each.start < until and (nodes is None or each.node in nodes)
     ]
 
 
-def _lasted(operation: Operation) -> float:
+def _duration(operation: Operation) -> float:
     return inf if operation.end is None else operation.end - operation.start
 
 
-def _shown(operations: list[Operation]) -> tuple[str, ...]:
+def _details(operations: list[Operation]) -> tuple[str, ...]:
     lines = (f"key {quoted(each.key)}: {each.describe()}" for each in operations)
     return details_of(lines, len(operations), _SHOWN)

@@ -38,13 +38,13 @@ def convergence(history: History) -> Verdict:
     if not judged:
         return Verdict(checker=_CHECKER, ok=None, reason="no key has final reads from two nodes", judged=0)
     differing = [line for key, nodes in compared.items() for line in _difference(key, nodes)]
-    silent = [line for key, nodes in compared.items() for line in _silence(key, nodes)]
+    silent = [line for key, nodes in compared.items() for line in _unanswered_reads(key, nodes)]
     counters = {"keys": len(compared), "differing": len(differing), "silent": len(silent)}
     if differing:
         share = f"{len(differing):,} of {len(compared):,}"
-        ok, reason = False, f"{share} keys differ between nodes: {_first(differing)}"
+        ok, reason = False, f"{share} keys differ between nodes: {_summarize(differing)}"
     elif silent:
-        ok, reason = None, f"final reads had no answer: {_first(silent)}; read again when the nodes are back"
+        ok, reason = None, f"final reads had no answer: {_summarize(silent)}; read again when the nodes are back"
     else:
         ok, reason = True, f"all nodes agree on {counted(len(compared), 'key')}, in {judged:,} final reads"
     lines = (*differing, *silent)
@@ -70,13 +70,13 @@ def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
     if not compared:
         return Verdict(checker=_CHECKER, ok=None, reason="no partition is held by two nodes", judged=0)
     differing = [
-        f"partition {partition}: {' ≠ '.join('='.join(nodes) for nodes in _alike(held.items()))}"
+        f"partition {partition}: {' ≠ '.join('='.join(nodes) for nodes in _group_by_digest(held.items()))}"
         for partition, held in compared.items()
         if len(set(held.values())) > 1
     ]
     reason = f"all replicas agree on {counted(len(compared), 'partition')}"
     if differing:
-        reason = f"{len(differing):,} of {len(compared):,} partitions differ: {_first(differing)}"
+        reason = f"{len(differing):,} of {len(compared):,} partitions differ: {_summarize(differing)}"
     return Verdict(
         checker=_CHECKER,
         ok=not differing,
@@ -100,13 +100,13 @@ def _difference(key: str, nodes: FinalReads) -> list[str]:
     return [f"key {quoted(key)}: {'; '.join(parts)}{beside}"]
 
 
-def _silence(key: str, nodes: FinalReads) -> list[str]:
+def _unanswered_reads(key: str, nodes: FinalReads) -> list[str]:
     return [
         f"{node} for key {quoted(key)}" for node, reads in nodes.items() if all(each.outcome != "ok" for each in reads)
     ]
 
 
-def _alike(held: Iterable[tuple[str, Digest]]) -> list[list[str]]:
+def _group_by_digest(held: Iterable[tuple[str, Digest]]) -> list[list[str]]:
     """Group the nodes by digest."""
     groups: dict[Digest, list[str]] = {}
     for node, digest in held:
@@ -114,6 +114,6 @@ def _alike(held: Iterable[tuple[str, Digest]]) -> list[list[str]]:
     return list(groups.values())
 
 
-def _first(lines: list[str]) -> str:
+def _summarize(lines: list[str]) -> str:
     more = f" and {len(lines) - 1:,} more" if len(lines) > 1 else ""
     return lines[0] + more

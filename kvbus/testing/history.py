@@ -49,7 +49,7 @@ _ALLOWED: Mapping[Kind, tuple[str, ...]] = {
     "remove": ("element", "found"),
     "read": ("found", "final"),
 }
-_PARTICULAR = ("value", "found", "rev", "expected", "element", "final")
+_KIND_SPECIFIC_FIELDS = ("value", "found", "rev", "expected", "element", "final")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,7 @@ class Operation:
     final: bool = False
 
     def __post_init__(self) -> None:
-        flaw = _flaw_of_call(self) or _flaw_of_answer(self)
+        flaw = _request_error(self) or _reply_error(self)
         if flaw:
             raise HistoryError(flaw)
 
@@ -113,16 +113,17 @@ class Operation:
         """Return a one-line, human-readable description of the operation, without its key."""
         end = f"to {seconds(self.end)} s" if self.end is not None else "never answered"
         where = f" at {self.node}" if self.node else ""
-        return f"client {self.client} {self._asked()}{where}{self._told()}, {seconds(self.start)} {end}"
+        outcome = f"{self._describe_request()}{where}{self._describe_result()}"
+        return f"client {self.client} {outcome}, {seconds(self.start)} {end}"
 
-    def _asked(self) -> str:
+    def _describe_request(self) -> str:
         if self.op == "put":
             return f"put {quoted(self.value)}"
         if self.op == "cas":
             return f"cas rev {self.expected} to {quoted(self.value)}"
         return f"{self.op} {quoted(self.element)}" if self.element is not None else self.op
 
-    def _told(self) -> str:
+    def _describe_result(self) -> str:
         rev = f" (rev {self.rev})" if self.rev is not None else ""
         if self.outcome == "unknown":
             return ": outcome unknown"
@@ -162,7 +163,7 @@ class History:
         return keys
 
 
-def _flaw_of_call(operation: Operation) -> str | None:
+def _request_error(operation: Operation) -> str | None:
     """Return an error message if the request fields are invalid, or None."""
     kind = operation.op
     if kind not in KINDS:
@@ -171,10 +172,10 @@ def _flaw_of_call(operation: Operation) -> str | None:
         return f"outcome must be one of {', '.join(OUTCOMES)}, not {operation.outcome!r}"
     for name in _REQUIRED[kind]:
         if getattr(operation, name) is None:
-            return f"{_a(kind)} needs {name}; record what the client sent"
-    for name in _PARTICULAR:
+            return f"{_with_article(kind)} needs {name}; record what the client sent"
+    for name in _KIND_SPECIFIC_FIELDS:
         if name not in _ALLOWED[kind] and getattr(operation, name) not in (None, False):
-            return f"{_a(kind)} has no {name}; leave it out"
+            return f"{_with_article(kind)} has no {name}; leave it out"
     if operation.expected is not None and operation.expected < 0:
         return f"expected must be a revision, or 0 for a key that must not exist, not {operation.expected}"
     if not isfinite(operation.start):
@@ -182,7 +183,7 @@ def _flaw_of_call(operation: Operation) -> str | None:
     return None
 
 
-def _flaw_of_answer(operation: Operation) -> str | None:
+def _reply_error(operation: Operation) -> str | None:
     """Return an error message if the reply fields are invalid, or None."""
     end, outcome = operation.end, operation.outcome
     if end is None:
@@ -191,15 +192,17 @@ def _flaw_of_answer(operation: Operation) -> str | None:
     elif not (isfinite(end) and end >= operation.start):
         return f"end ({end}) must be a time in seconds and not before start ({operation.start})"
     if outcome == "ok" and operation.op in _READS and operation.found is None:
-        return f"{_a(operation.op)} that is ok needs found; use [] for an empty result"
+        return f"{_with_article(operation.op)} that is ok needs found; use [] for an empty result"
     if outcome != "ok" and operation.op in _READS and operation.found is not None:
-        return f"{_a(operation.op)} with outcome {outcome} cannot have found; omit found or set outcome to ok"
+        return (
+            f"{_with_article(operation.op)} with outcome {outcome} cannot have found; omit found or set outcome to ok"
+        )
     if operation.rev is not None:
-        return _flaw_of_revision(operation)
+        return _revision_error(operation)
     return None
 
 
-def _flaw_of_revision(operation: Operation) -> str | None:
+def _revision_error(operation: Operation) -> str | None:
     if not operation.answered:
         return f"only an answer has a rev; leave it out where the outcome is {operation.outcome}"
     may_be_absent = operation.conflicted or (operation.op == "get" and not operation.found)
@@ -208,5 +211,5 @@ def _flaw_of_revision(operation: Operation) -> str | None:
     return None
 
 
-def _a(kind: Kind) -> str:
+def _with_article(kind: Kind) -> str:
     return f"an {kind}" if kind == "add" else f"a {kind}"

@@ -15,8 +15,8 @@ from kvbus.system.text_files import decoded
 from kvbus.testing.history import History, Kind, Operation, Outcome
 
 VERSION = 1
-_MOST_SECONDS = 1e12
-_MARK = "kvbus_history"
+_MAX_SECONDS = 1e12
+_HEADER_KEY = "kvbus_history"
 _REQUIRED = ("client", "op", "key", "start")
 _EXAMPLE = '{"client": 1, "op": "get", "key": "k", "start": 0.5}'
 _TYPES: Mapping[str, tuple[tuple[type, ...], str]] = {
@@ -77,7 +77,7 @@ def history_lines(history: History) -> Iterator[str]:
         One JSON object for the header, and then one per operation. Unset fields are omitted.
     """
     # ASCII escapes can represent lone surrogates, which often result from decoding binary data.
-    yield json.dumps({_MARK: VERSION, **history.header})
+    yield json.dumps({_HEADER_KEY: VERSION, **history.header})
     for operation in history.operations:
         fields = {name: getattr(operation, name) for name in _TYPES}
         yield json.dumps({name: value for name, value in fields.items() if value is not None and value is not False})
@@ -102,11 +102,13 @@ def parsed_history(content: bytes | str) -> History:
     objects = _array(text) if text.lstrip().startswith("[") else _lines(text)
     _, first = next(objects, ("", None))
     header = dict(cast("Mapping[str, object]", first)) if isinstance(first, dict) else {}
-    version = header.pop(_MARK, None)
+    version = header.pop(_HEADER_KEY, None)
     if type(version) is int and version > VERSION:
         raise HistoryError(f"the file has version {version}, but this kvbus reads version {VERSION}; use a newer kvbus")
     if version != VERSION:
-        raise HistoryError(f'the header is missing; begin with {{"{_MARK}": {VERSION}}} and any metadata of your own')
+        raise HistoryError(
+            f'the header is missing; begin with {{"{_HEADER_KEY}": {VERSION}}} and any metadata of your own'
+        )
     return History(tuple(_operations(objects)), header)
 
 
@@ -152,7 +154,9 @@ def _operation(given: object) -> Operation:
     if not isinstance(given, dict):
         raise HistoryError("an operation is an object, as in " + _EXAMPLE)
     fields = {
-        name: _whole(name, value) for name, value in cast("dict[str, object]", given).items() if value is not None
+        name: _coerce_integer(name, value)
+        for name, value in cast("dict[str, object]", given).items()
+        if value is not None
     }
     for name in _REQUIRED:
         if name not in fields:
@@ -179,7 +183,7 @@ def _operation(given: object) -> Operation:
     )
 
 
-def _whole(name: str, value: object) -> object:
+def _coerce_integer(name: str, value: object) -> object:
     """Convert 1.0 to 1 in an integer field. Some tools write floats in integer columns that have missing values."""
     is_whole = isinstance(value, float) and value.is_integer() and name in _TYPES and _TYPES[name][0] == (int,)
     return int(cast("float", value)) if is_whole else value
@@ -194,7 +198,7 @@ def _check_type(name: str, value: object) -> None:
     is_right = isinstance(value, types) and isinstance(value, bool) == (bool in types)
     if is_right and isinstance(value, list):
         is_right = all(isinstance(each, str) for each in cast("list[object]", value))
-    if is_right and float in types and abs(cast("float", value)) > _MOST_SECONDS:
+    if is_right and float in types and abs(cast("float", value)) > _MAX_SECONDS:
         is_right = False
     if not is_right:
         raise HistoryError(f"{name} must be {wanted}, not {json.dumps(value, ensure_ascii=False)[:80]}")

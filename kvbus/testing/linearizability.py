@@ -52,7 +52,7 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
         return Verdict(checker=_CHECKER, ok=None, reason="the history has no register operations", judged=0)
     undecided: list[str] = []
     for key, operations in keys.items():
-        found = _judge(operations, inf, budget)
+        found = _check_prefix(operations, inf, budget)
         counters["visited"] += found.visited
         if not found.decided:
             undecided.append(key)
@@ -68,7 +68,7 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
     return Verdict(checker=_CHECKER, ok=True, reason=reason, judged=judged, counters=counters)
 
 
-def _judge(operations: list[Operation], until: float, budget: int) -> Found:
+def _check_prefix(operations: list[Operation], until: float, budget: int) -> Found:
     """Search for a legal order of one key's history up to the time ``until``, in seconds."""
     narrowed = _narrowed(operations, until)
     return Found(None, True, 0) if narrowed is None else search(narrowed, budget)
@@ -81,7 +81,7 @@ def _narrowed(operations: list[Operation], until: float) -> Windows | None:
     return windows(entries(operations, until))
 
 
-class _Break(NamedTuple):
+class _Violation(NamedTuple):
     """The interval in which a history stops being linearizable.
 
     ``order`` is a legal order of the operations that completed by the time ``since``. The first illegal result arrived
@@ -95,10 +95,10 @@ class _Break(NamedTuple):
 
 
 def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, tuple[str, ...]]:
-    broken = _find_break(operations, budget)
+    broken = _locate_violation(operations, budget)
     culprits = [each for each in operations if each.answered and broken.since < (each.end or 0.0) <= broken.until]
     culprits.sort(key=lambda each: each.end or 0.0)
-    details = _about(culprits[0], operations)
+    details = _explain_read(culprits[0], operations)
     if len(culprits) > 1:
         details = [f"one of these: {culprit.describe()}" for culprit in culprits[:_LAST_STEPS]]
     placed = [entry.operation for entry in broken.order]
@@ -113,7 +113,7 @@ def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, t
     return f"{begun}, {late}; one of {len(culprits):,} answers does not fit", tuple(details)
 
 
-def _find_break(operations: list[Operation], budget: int) -> _Break:
+def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
     """Find the first result that makes the history non-linearizable.
 
     Every prefix of a linearizable history is linearizable, so a binary search finds it.
@@ -130,17 +130,17 @@ def _find_break(operations: list[Operation], budget: int) -> _Break:
     order: list[Entry] = []
     good, unsure, middle = 0, bad, bad - 1
     while unsure - good > 1:
-        found = _judge(operations, ends[middle - 1], budget)
+        found = _check_prefix(operations, ends[middle - 1], budget)
         if found.order is not None:
             good, order = middle, found.order
         else:
             unsure = middle
             bad = middle if found.decided else bad
         middle = (good + unsure) // 2
-    return _Break(order, ends[good - 1] if good else -inf, ends[bad - 1])
+    return _Violation(order, ends[good - 1] if good else -inf, ends[bad - 1])
 
 
-def _about(culprit: Operation, operations: list[Operation]) -> list[str]:
+def _explain_read(culprit: Operation, operations: list[Operation]) -> list[str]:
     """Describe the other operations that explain, or fail to explain, the value that ``culprit`` read."""
     if culprit.op != "get" or culprit.found is None:
         return []

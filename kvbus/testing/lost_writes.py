@@ -34,7 +34,7 @@ _KINDS = ("lost", "resurrected", "invented")
 _DETAILED = 20
 
 
-class _Fault(NamedTuple):
+class _Anomaly(NamedTuple):
     """An element that is wrongly present in a read, or wrongly missing from it."""
 
     kind: str
@@ -53,10 +53,10 @@ def lost_writes(history: History) -> Verdict:
         The verdict. If no anomaly is found, it is undecided unless every set with an acknowledged add has a successful
             final read.
     """
-    sets = {key: _Set(operations) for key, operations in history.by_key(SET_KINDS).items()}
+    sets = {key: _SetHistory(operations) for key, operations in history.by_key(SET_KINDS).items()}
     if not sets:
         return Verdict(checker=_CHECKER, ok=None, reason="the history has no set operations", judged=0)
-    faults = [fault for key, each in sets.items() for fault in each.faults(key)]
+    faults = [fault for key, each in sets.items() for fault in each.anomalies(key)]
     final_reads = sum(len(each.final_reads) for each in sets.values())
     unread = [key for key, each in sets.items() if each.acknowledged and not each.final_reads]
     counters = {
@@ -66,7 +66,7 @@ def lost_writes(history: History) -> Verdict:
         **{kind: sum(fault.kind == kind for fault in faults) for kind in _KINDS},
     }
     if faults:
-        ok, reason = False, "; ".join(_told(faults, counters))
+        ok, reason = False, "; ".join(_summaries(faults, counters))
     elif unread or not final_reads:
         names = listed(unread) if unread else "any set"
         ok, reason = None, f"there is no final read of {names}; read after recovery and mark the read final"
@@ -85,7 +85,7 @@ def lost_writes(history: History) -> Verdict:
     )
 
 
-class _Set:
+class _SetHistory:
     """The adds, removes and reads of one key.
 
     Attributes:
@@ -113,15 +113,15 @@ class _Set:
         }
         self.removed = self._removed()
 
-    def faults(self, key: str) -> list[_Fault]:
+    def anomalies(self, key: str) -> list[_Anomaly]:
         """Return each anomaly once per element and kind, with the first read that shows it."""
-        faults: dict[tuple[str, str], _Fault] = {}
+        faults: dict[tuple[str, str], _Anomaly] = {}
         for read in self.reads:
-            for kind, element in self._wrong_in(read):
-                faults.setdefault((kind, element), _Fault(kind, key, element, read))
+            for kind, element in self._anomalies_in(read):
+                faults.setdefault((kind, element), _Anomaly(kind, key, element, read))
         return list(faults.values())
 
-    def _wrong_in(self, read: Operation) -> Iterator[tuple[str, str]]:
+    def _anomalies_in(self, read: Operation) -> Iterator[tuple[str, str]]:
         found = dict.fromkeys(read.found or ())
         for element in found:
             if not any(add.start <= _end(read) for add in self.adds.get(element, ())):
@@ -143,7 +143,7 @@ class _Set:
 
     def _removed(self) -> dict[str, float]:
         """Return the elements that were definitely and permanently removed, with the time of each removal."""
-        known = self._known()
+        known = self._first_seen()
         removed: dict[str, float] = {}
         for element, removes in self.removes.items():
             adds = self.adds.get(element, [])
@@ -158,7 +158,7 @@ class _Set:
                     removed[element] = min(_end(remove), removed.get(element, inf))
         return removed
 
-    def _known(self) -> dict[tuple[int, str], float]:
+    def _first_seen(self) -> dict[tuple[int, str], float]:
         """Return when each client first saw each element, through its own acknowledged add or through a read."""
         known: dict[tuple[int, str], float] = {}
         own = [(add, (element,)) for element, adds in self.adds.items() for add in adds if add.outcome == "ok"]
@@ -173,7 +173,7 @@ def _end(operation: Operation) -> float:
     return inf if operation.end is None or operation.outcome == "unknown" else operation.end
 
 
-def _told(faults: list[_Fault], counters: Mapping[str, int]) -> Iterator[str]:
+def _summaries(faults: list[_Anomaly], counters: Mapping[str, int]) -> Iterator[str]:
     for kind in _KINDS:
         elements = [fault.element for fault in faults if fault.kind == kind]
         if not elements:
@@ -186,7 +186,7 @@ def _told(faults: list[_Fault], counters: Mapping[str, int]) -> Iterator[str]:
         yield f"{kind} {count}: {listed(elements)}"
 
 
-def _line(fault: _Fault, judged: _Set) -> str:
+def _line(fault: _Anomaly, judged: _SetHistory) -> str:
     """Describe the origin of an element and the read that shows the anomaly."""
     origin = [each.describe() for each in judged.adds.get(fault.element, ())[:1]] or ["never added"]
     if fault.kind == "resurrected":

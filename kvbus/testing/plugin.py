@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 MODES = ("real", "sim")
 _DEFAULT_NODES = 3
-_MOST_NODES = 100
+_MAX_NODES = 100
 _REPLICAS = 3
 _KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms")
 
@@ -59,7 +59,7 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    asked = _asked(request)
+    asked = _marker_settings(request)
     nodes = _nodes(asked.get("nodes", request.config.getoption("--kvbus-nodes")))
     delay_ms = cast("int", asked.get("delay_ms", 0))
     if type(delay_ms) is not int or delay_ms < 0:
@@ -93,7 +93,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def _asked(request: pytest.FixtureRequest) -> dict[str, object]:
+def _marker_settings(request: pytest.FixtureRequest) -> dict[str, object]:
     marker = request.node.get_closest_marker("kvbus")
     if marker is None:
         return {}
@@ -114,8 +114,8 @@ def _nodes(asked: object) -> int | Sites:
             return Sites.of(cast("Mapping[str, object]", asked))
         except ConfigError as error:
             raise pytest.UsageError(f"kvbus nodes: {error}") from None
-    if type(asked) is not int or not 1 <= asked <= _MOST_NODES:
-        raise pytest.UsageError(f"a kvbus cluster has at least one node and at most {_MOST_NODES}, not {asked!r}")
+    if type(asked) is not int or not 1 <= asked <= _MAX_NODES:
+        raise pytest.UsageError(f"a kvbus cluster has at least one node and at most {_MAX_NODES}, not {asked!r}")
     return asked
 
 

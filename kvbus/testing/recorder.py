@@ -46,7 +46,7 @@ class Recorder:
         self._header = dict(header or {})
         self._operations: list[Operation] = []
         # The request fields of the operations that are in flight.
-        self._open: dict[int, Asked] = {}
+        self._in_flight: dict[int, Asked] = {}
         self._now = -inf
         self._lock = Lock()
 
@@ -67,10 +67,10 @@ class Recorder:
             HistoryError: The fields are inconsistent.
         """
         with self._lock:
-            operation = Operation(client=client, op=op, key=key, start=self._later(at), **asked)
+            operation = Operation(client=client, op=op, key=key, start=self._next_timestamp(at), **asked)
             number = len(self._operations)
             self._operations.append(operation)
-            self._open[number] = asked
+            self._in_flight[number] = asked
             return number
 
     def end(
@@ -92,7 +92,7 @@ class Recorder:
             HistoryError: The operation is not in flight, or the fields are inconsistent.
         """
         with self._lock:
-            asked = self._open.get(number)
+            asked = self._in_flight.get(number)
             if asked is None:
                 raise HistoryError(f"operation {number} is not in flight; end each operation once, with begin's number")
             begun = self._operations[number]
@@ -101,13 +101,13 @@ class Recorder:
                 op=begun.op,
                 key=begun.key,
                 start=begun.start,
-                end=self._later(at),
+                end=self._next_timestamp(at),
                 outcome=outcome,
                 found=None if found is None else tuple(found),
                 **asked,
                 **told,
             )
-            del self._open[number]
+            del self._in_flight[number]
             self._operations[number] = operation
             return operation
 
@@ -116,6 +116,6 @@ class Recorder:
         with self._lock:
             return History(tuple(self._operations), dict(self._header))
 
-    def _later(self, at: float) -> float:
+    def _next_timestamp(self, at: float) -> float:
         self._now = at if at > self._now else nextafter(self._now, inf)
         return self._now

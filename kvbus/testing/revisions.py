@@ -11,7 +11,7 @@ from kvbus.testing.wording import counted, quoted
 _CHECKER = "revisions grow"
 
 
-class _Told(NamedTuple):
+class _Observation(NamedTuple):
     """An operation that returned a revision, and whether it wrote that revision or only observed it."""
 
     operation: Operation
@@ -32,12 +32,12 @@ def growing_revisions(history: History) -> Verdict:
     Returns:
         The verdict. It is undecided if no operation has a revision.
     """
-    keys = {key: _told(operations) for key, operations in history.by_key(REGISTER_KINDS).items()}
+    keys = {key: _observations(operations) for key, operations in history.by_key(REGISTER_KINDS).items()}
     judged = sum(map(len, keys.values()))
     if not judged:
         return Verdict(checker=_CHECKER, ok=None, reason="no operation carries a revision", judged=0)
     for key, told in keys.items():
-        broken = _broken(told)
+        broken = _find_violation(told)
         if broken is not None:
             what, first, second = broken
             return Verdict(
@@ -49,19 +49,19 @@ def growing_revisions(history: History) -> Verdict:
     return Verdict(checker=_CHECKER, ok=True, reason=f"{counted(judged, 'revision')} in order", judged=judged)
 
 
-def _told(operations: list[Operation]) -> list[_Told]:
+def _observations(operations: list[Operation]) -> list[_Observation]:
     return [
-        _Told(each, each.rev, each.end, wrote=each.outcome == "ok" and each.op != "get")
+        _Observation(each, each.rev, each.end, wrote=each.outcome == "ok" and each.op != "get")
         for each in operations
         if each.answered and each.rev and each.end is not None
     ]
 
 
-def _broken(told: list[_Told]) -> tuple[str, Operation, Operation] | None:
+def _find_violation(told: list[_Observation]) -> tuple[str, Operation, Operation] | None:
     """Return a description of the first violation and the two operations involved, or None."""
     by_end = sorted(told, key=lambda each: each.end)
     writers: dict[int, Operation] = {}
-    latest: _Told | None = None
+    latest: _Observation | None = None
     ended = 0
     for each in sorted(told, key=lambda each: each.operation.start):
         while by_end[ended].end < each.operation.start:

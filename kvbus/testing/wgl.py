@@ -80,7 +80,7 @@ class _Search:
         self.calls.append(OPEN)
         self.after = [*range(1, self.count + 1), 0]
         self.before = [self.count, *range(self.count)]
-        self.twins = _twins(given.optional)
+        self.twins = _previous_equivalents(given.optional)
         self.state = INITIAL
         self.low = self.taken = self.used = 0
         self.frames: list[_Frame] = []
@@ -98,7 +98,7 @@ class _Search:
                 if visited > budget:
                     return Found(None, False, budget)
             else:
-                others = self.back()
+                others = self.backtrack()
                 if not others:
                     return Found(None, True, visited)
             choice = others.pop()
@@ -174,7 +174,7 @@ class _Search:
         self.low += full
         self.taken = taken >> full
 
-    def back(self) -> list[_Choice]:
+    def backtrack(self) -> list[_Choice]:
         """Backtrack to the latest frame with untried choices and return them. Return an empty list if there is none."""
         while self.frames:
             number, others, self.state, self.low, self.taken, self.used = self.frames.pop()
@@ -190,7 +190,7 @@ def _urgency(choice: _Choice) -> int:
     return choice.urgency
 
 
-def _twins(optional: list[Entry]) -> list[int]:
+def _previous_equivalents(optional: list[Entry]) -> list[int]:
     """Return, for each unknown write, the index of the previous equivalent write, or -1."""
     latest: dict[tuple[object, ...], int] = {}
     twins: list[int] = []

@@ -150,8 +150,8 @@ class _Readers:
 
 def _order_by_revision(required: list[Entry]) -> None:
     """Apply rule 2: order writes by revision, and place other entries after the write that they observed."""
-    ranked = sorted((each for each in required if each.rev or each.seen), key=_place)
-    groups = [list(group) for _, group in groupby(ranked, key=_place)]
+    ranked = sorted((each for each in required if each.rev or each.seen), key=_revision_order)
+    groups = [list(group) for _, group in groupby(ranked, key=_revision_order)]
     latest_call = -1
     for group in groups:
         here = max(entry.call for entry in group)
@@ -166,7 +166,7 @@ def _order_by_revision(required: list[Entry]) -> None:
         first_return = min(first_return, here)
 
 
-def _place(entry: Entry) -> tuple[int, bool]:
+def _revision_order(entry: Entry) -> tuple[int, bool]:
     return (entry.rev, False) if entry.rev else (entry.seen, True)
 
 
@@ -176,10 +176,10 @@ def _keep_out_of_zones(all_entries: list[Entry], readers: _Readers) -> None:
     firsts = [zone.first for zone in zones]
     for entry in all_entries:
         zone = _zone_around(entry.call, zones, firsts)
-        if zone is not None and _is_stranger(entry, zone.writer, readers):
+        if zone is not None and _is_excluded_from_zone(entry, zone.writer, readers):
             entry.call = zone.last
         zone = _zone_around(entry.ret, zones, firsts)
-        if zone is not None and _is_stranger(entry, zone.writer, readers):
+        if zone is not None and _is_excluded_from_zone(entry, zone.writer, readers):
             entry.ret = zone.first
 
 
@@ -190,7 +190,7 @@ def _zone_around(rank: int, zones: list[Zone], firsts: list[int]) -> Zone | None
     return zones[place]
 
 
-def _is_stranger(entry: Entry, writer: Entry, readers: _Readers) -> bool:
+def _is_excluded_from_zone(entry: Entry, writer: Entry, readers: _Readers) -> bool:
     if entry.writes:
         return entry is not writer
     if not entry.is_get:

@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import cast
 
 from kvbus.errors import ConfigError
-from kvbus.system.child_process import serve_parent
+from kvbus.system.child_process import exit_with_parent
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.plan import SWARM, Plan
 from kvbus.torture.run import Result, run_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
 
 _YOUNG_OBJECTS = 50_000
-_MOST_SEEDS = 1_000_000
+_MAX_SEEDS = 1_000_000
 _PACKAGES = ("kvbus", "kvbus_modes", "kvbus_storage")
-_AHEAD = 2
+_SEEDS_PER_WORKER = 2
 """The number of seeds in flight per worker process, including the seed that it is running."""
 
 Row = Mapping[str, object]
@@ -79,7 +79,7 @@ def run_campaign(
         under_way: set[Future[Row]] = set()
         try:
             while True:
-                room = jobs * _AHEAD - len(under_way)
+                room = jobs * _SEEDS_PER_WORKER - len(under_way)
                 for seed in islice(waiting, room if goes_on() else 0):
                     under_way.add(pool.submit(_run, campaign.plan(seed)))
                 if not under_way:
@@ -107,7 +107,7 @@ def prepare() -> None:
 
 def _prepare_worker() -> None:
     """Leave the handling of Ctrl-C to the parent process, and exit when the parent exits."""
-    serve_parent()
+    exit_with_parent()
     prepare()
 
 
@@ -145,7 +145,7 @@ class Journal:
             self._write(self._header)
             return
         for number, line in enumerate(text.splitlines(), 1):
-            self._take(number, line)
+            self._load_line(number, line)
         if not text.endswith("\n"):
             with path.open("a", encoding="utf-8") as file:
                 file.write("\n")
@@ -154,7 +154,7 @@ class Journal:
         """Append one seed's result."""
         self._write(row)
 
-    def _take(self, number: int, line: str) -> None:
+    def _load_line(self, number: int, line: str) -> None:
         try:
             found: object = json.loads(line)
         except (ValueError, RecursionError):
@@ -199,8 +199,8 @@ def parse_seeds(text: str) -> list[int]:
         if not first.isdecimal() or (dash and not last.isdecimal()):
             raise ConfigError(f"{text!r} is not a list of seeds; write 1-300, or 4,17,23")
         numbers = range(int(first), int(last or first) + 1)
-        if not 0 < len(numbers) <= _MOST_SEEDS:
-            raise ConfigError(f"{part.strip()!r}: write the smaller seed first, and at most {_MOST_SEEDS} of them")
+        if not 0 < len(numbers) <= _MAX_SEEDS:
+            raise ConfigError(f"{part.strip()!r}: write the smaller seed first, and at most {_MAX_SEEDS} of them")
         seeds.update(dict.fromkeys(numbers))
     return list(seeds)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from kvbus.core.faults.partition_spec import Way, directed_ways, parted_ways
+from kvbus.core.faults.partition_spec import LinkDirection, parse_directions, parse_partition
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
@@ -23,7 +23,7 @@ _STEADY_SECONDS = 2.5
 """The time after a fault during which links may still time out or reconnect."""
 
 
-class Trouble:
+class FaultInjector:
     """Applies faults to a simulated cluster. An inapplicable fault, such as starting a running node, has no effect.
 
     ``refused_starts`` lists the nodes that failed to recover from their disks, with the reasons.
@@ -35,17 +35,17 @@ class Trouble:
         self._names = names or world.names
         # The nodes whose tables a fault has corrupted.
         self.corrupted: dict[str, None] = {}
-        self._cut: dict[Way, None] = {}
+        self._cut: dict[LinkDirection, None] = {}
         self._changed: dict[str, float] = {}
-        self._ways_changed: dict[Way, float] = {}
+        self._ways_changed: dict[LinkDirection, float] = {}
         self._lines_changed_at = 0.0
-        self._is_rough = False
-        self.refused_starts: list[str] = []
+        self._has_link_faults = False
+        self.recovery_failures: list[str] = []
         # Backups of the nodes' disks, and the nodes whose disks were replaced and may not have been rebuilt yet.
         self._copies: dict[str, MemoryDisk] = {}
         self._replaced: dict[str, None] = {}
 
-    def plan(self, faults: tuple[Fault, ...]) -> None:
+    def schedule(self, faults: tuple[Fault, ...]) -> None:
         """Schedule the faults. Their times are relative to now."""
         timeline = self._world.timeline
         for fault in faults:
@@ -57,23 +57,23 @@ class Trouble:
         Raises:
             ConfigError: The fault refers to a node or a side that does not exist.
         """
-        now, told = self._world.timeline.now, fault.told
+        now, told = self._world.timeline.now, fault.params
         if fault.kind == "partition":
-            self._part(str(told["sides"]))
+            self._partition(str(told["sides"]))
         elif fault.kind == "rule":
-            self._is_rough, self._lines_changed_at = True, now
+            self._has_link_faults, self._lines_changed_at = True, now
             shares = {name: value for name, value in told.items() if name != "ways"}
             rule = replace(BadLine(), **cast("dict[str, Any]", shares))
-            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), rule)
+            self._world.rule(self._joined(parse_directions(str(told["ways"]), self._names)), rule)
         elif fault.kind == "clog":
-            self._is_rough, self._lines_changed_at = True, now
-            self._world.rule(self._joined(directed_ways(str(told["ways"]), self._names)), BadLine(clog=True))
+            self._has_link_faults, self._lines_changed_at = True, now
+            self._world.rule(self._joined(parse_directions(str(told["ways"]), self._names)), BadLine(clog=True))
         elif fault.kind == "heal":
             self._heal()
         else:
             if not fault.kind.endswith("_clock"):
                 self._changed[str(told["node"])] = now
-            self._to_node(fault.kind, str(told["node"]), fault)
+            self._apply_to_node(fault.kind, str(told["node"]), fault)
 
     def changed_at(self, nodes: Sequence[str]) -> float:
         """Return the time of the latest fault or topology change that affects ``nodes`` or the links between them."""
@@ -84,7 +84,7 @@ class Trouble:
             *(self._ways_changed.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
         )
 
-    def fix(self) -> None:
+    def heal_all(self) -> None:
         """Remove all faults: heal the network, repair and resume all machines, and start the nodes that are down."""
         self.apply(Fault(0.0, "heal"))
         for name, process in self._world.processes.items():
@@ -103,19 +103,19 @@ class Trouble:
         process.outlive_commits()
         process.sync_seconds = process.usual_sync_seconds
         self._world.resume(name)
-        _empty(process)
+        _repair_disk(process)
 
     def is_undisturbed(self, name: str) -> bool:
         """Return whether a node is ready, has a healthy disk and is affected by no network fault."""
-        if self._is_rough or self._cut or name not in self._world.processes:
+        if self._has_link_faults or self._cut or name not in self._world.processes:
             return False
-        return self._runs(name) and self._has_good_disk(name) and self._world.processes[name].node.is_ready()
+        return self._is_serving(name) and self._has_good_disk(name) and self._world.processes[name].node.is_ready()
 
-    def _joined(self, ways: list[Way]) -> list[Way]:
+    def _joined(self, ways: list[LinkDirection]) -> list[LinkDirection]:
         index = self._world.topology.index
         return [way for way in ways if way[0] in index and way[1] in index]
 
-    def end_moves(self) -> None:
+    def finish_rebalancing(self) -> None:
         """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
         world = self._world
         world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.open_orders or world.is_moving()))
@@ -128,7 +128,7 @@ class Trouble:
         world.timeline.run(_MOVING_SECONDS, until=lambda: len(world.members()) == len(world.names))
         world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_moving())
 
-    def steady_reach(self, name: str, owners: list[str]) -> int:
+    def reachable_owner_count(self, name: str, owners: list[str]) -> int:
         """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
 
         Return 0 after a recent fault, or while a reachable owner has a faulty disk, because a request may go to that
@@ -136,45 +136,45 @@ class Trouble:
         """
         if not self.is_steady(name, owners):
             return 0
-        return sum(1 for owner in owners if (owner == name or self._talk(name, owner)) and self._runs(owner))
+        return sum(1 for owner in owners if (owner == name or self._can_reach(name, owner)) and self._is_serving(owner))
 
     def is_steady(self, name: str, owners: list[str]) -> bool:
         """Return whether the node and its reachable ``owners`` have healthy disks and have had no recent fault."""
         now, nodes = self._world.timeline.now, [name, *(owner for owner in owners if owner != name)]
-        if self._is_rough or now - self.changed_at(nodes) < _STEADY_SECONDS or not self._runs(name):
+        if self._has_link_faults or now - self.changed_at(nodes) < _STEADY_SECONDS or not self._is_serving(name):
             return False
-        reached = [owner for owner in owners if owner == name or self._talk(name, owner)]
+        reached = [owner for owner in owners if owner == name or self._can_reach(name, owner)]
         return all(self._has_good_disk(each) for each in (name, *reached))
 
-    def steady_circle(self, name: str, owners: list[str]) -> bool:
+    def is_fully_connected(self, name: str, owners: list[str]) -> bool:
         """Return whether ``name`` and all ``owners`` are healthy and can certainly reach each other."""
-        return all(self.steady_reach(each, owners) == len(owners) for each in (name, *owners))
+        return all(self.reachable_owner_count(each, owners) == len(owners) for each in (name, *owners))
 
-    def steady_majority(self, name: str, owners: list[str], seconds: float) -> bool:
+    def has_stable_majority(self, name: str, owners: list[str], seconds: float) -> bool:
         """Return whether ``name`` and a majority of ``owners`` have been healthy and connected for ``seconds``.
 
         Every other owner must be down or completely partitioned from them. A partly reachable owner does not qualify,
         nor does a reachable owner that is paused or has a faulty disk.
         """
         now, nodes = self._world.timeline.now, dict.fromkeys([name, *owners])
-        if self._is_rough or now - self.changed_at(list(nodes)) < seconds:
+        if self._has_link_faults or now - self.changed_at(list(nodes)) < seconds:
             return False
-        side = [each for each in nodes if each == name or (self._talk(name, each) and self._runs(each))]
+        side = [each for each in nodes if each == name or (self._can_reach(name, each) and self._is_serving(each))]
         return (
             2 * sum(owner in side for owner in owners) > len(owners)
-            and all(self._runs(each) and self._has_good_disk(each) for each in side)
-            and all(self._talk(each, other) for each in side for other in side if each != other)
-            and all(self._is_apart(owner, side) for owner in owners if owner not in side)
+            and all(self._is_serving(each) and self._has_good_disk(each) for each in side)
+            and all(self._can_reach(each, other) for each in side for other in side if each != other)
+            and all(self._is_isolated(owner, side) for owner in owners if owner not in side)
         )
 
-    def _is_apart(self, name: str, side: list[str]) -> bool:
+    def _is_isolated(self, name: str, side: list[str]) -> bool:
         is_cut_off = all((name, each) in self._cut and (each, name) in self._cut for each in side)
         return not self._world.processes[name].is_up or is_cut_off
 
-    def _talk(self, name: str, other: str) -> bool:
+    def _can_reach(self, name: str, other: str) -> bool:
         return self._world.processes[other].is_up and (name, other) not in self._cut and (other, name) not in self._cut
 
-    def _runs(self, name: str) -> bool:
+    def _is_serving(self, name: str) -> bool:
         process = self._world.processes[name]
         # A node that has left the cluster is not expected to serve requests.
         return process.is_up and not process.is_paused and not process.node.stopping and name in self._world.members()
@@ -189,8 +189,8 @@ class Trouble:
             and not process.is_read_only
         )
 
-    def _part(self, sides: str) -> None:
-        ways = self._joined(parted_ways(sides, self._names))
+    def _partition(self, sides: str) -> None:
+        ways = self._joined(parse_partition(sides, self._names))
         self._cut.update(dict.fromkeys(ways))
         self._ways_changed.update(dict.fromkeys(ways, self._world.timeline.now))
         self._world.cut(ways)
@@ -198,12 +198,12 @@ class Trouble:
     def _heal(self) -> None:
         now = self._world.timeline.now
         self._ways_changed.update(dict.fromkeys(self._cut, now))
-        if self._is_rough:
-            self._is_rough, self._lines_changed_at = False, now
+        if self._has_link_faults:
+            self._has_link_faults, self._lines_changed_at = False, now
         self._cut.clear()
         self._world.heal()
 
-    def _to_node(self, kind: str, name: str, fault: Fault) -> None:
+    def _apply_to_node(self, kind: str, name: str, fault: Fault) -> None:
         world = self._world
         process = world.processes.get(name)
         if process is None:
@@ -211,21 +211,21 @@ class Trouble:
         if kind == "start":
             self._start(name)
         elif kind == "weigh":
-            world.change_members("admin.weigh", {"name": name, "weight": fault.told["weight"]})
+            world.change_members("admin.weigh", {"name": name, "weight": fault.params["weight"]})
         elif kind == "leave":
             world.change_members("admin.leave", {"name": name})
         elif kind == "join":
             self._join(name)
         elif kind == "fall_in_commit":
-            process.fall_in_commit(loses_power=bool(fault.told["loses_power"]))
+            process.fall_in_commit(loses_power=bool(fault.params["loses_power"]))
         elif kind == "run_clock":
-            process.run_clock_at(cast("float", fault.told["rate"]))
+            process.run_clock_at(cast("float", fault.params["rate"]))
         elif kind == "jump_clock":
-            process.clock.jump_ms(cast("int", fault.told["by_ms"]))
+            process.clock.jump_ms(cast("int", fault.params["by_ms"]))
         elif kind == "fill_disk":
             process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
         elif kind == "empty_disk":
-            _empty(process)
+            _repair_disk(process)
         elif kind == "copy_disk":
             self._copies[name] = deepcopy(process.disk)
         elif kind == "replace_disk":
@@ -238,7 +238,7 @@ class Trouble:
         elif kind == "break_disk":
             process.disk.fail_sync = True
         elif kind == "slow_disk":
-            seconds = cast("float", fault.told["seconds"])
+            seconds = cast("float", fault.params["seconds"])
             process.sync_seconds = (seconds, seconds * 2) if seconds else process.usual_sync_seconds
         elif kind in ("flush", "compact", "kill_worker"):
             process.tidy(kind)
@@ -270,7 +270,7 @@ class Trouble:
         # 256 times 15 s for a restored backup.
         processes[name].clock.jump_ms(4_000_000)
 
-    def note_damage(self, name: str) -> None:
+    def check_corruption(self, name: str) -> None:
         """Record a failure if a running node has corrupt tables that no fault explains."""
         process = self._world.processes[name]
         if (
@@ -278,7 +278,7 @@ class Trouble:
             and name not in self.corrupted
             and (damaged := process.engine.stats().get("damaged_tables", 0))
         ):
-            self.refused_starts.append(f"{name}: {damaged} damaged tables")
+            self.recovery_failures.append(f"{name}: {damaged} damaged tables")
 
     def _start(self, name: str) -> None:
         process, timeline = self._world.processes[name], self._world.timeline
@@ -291,14 +291,14 @@ class Trouble:
         self._changed[name] = timeline.now
         try:
             self._world.start(name)
-            self.note_damage(name)
+            self.check_corruption(name)
         except (ConfigError, CorruptionError) as error:
-            self.refused_starts.append(f"{name}: {error}")
+            self.recovery_failures.append(f"{name}: {error}")
         except OSError as error:
             if not process.disk.fail_sync and process.disk.capacity_bytes is None:
-                self.refused_starts.append(f"{name}: {error}")
+                self.recovery_failures.append(f"{name}: {error}")
 
 
-def _empty(process: Process) -> None:
+def _repair_disk(process: Process) -> None:
     process.disk.capacity_bytes = None
     process.disk.fail_sync = False

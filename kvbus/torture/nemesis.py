@@ -27,19 +27,19 @@ class Nemesis:
     def partitions(self) -> Iterator[Fault]:
         """Partition the network into isolated nodes, halves, bridges, rings or one-way links, sometimes flapping."""
         rng = self._rng
-        for begin, end in self._spells(0.5, 6.0):
-            yield Fault(begin, "partition", {"sides": rng.choice(_CUTS)(rng, self._names)})
+        for begin, end in self._fault_periods(0.5, 6.0):
+            yield Fault(begin, "partition", {"sides": rng.choice(_PARTITION_SHAPES)(rng, self._names)})
             if rng.random() < 0.2:
                 for at in self._instants(begin, end, rng.randint(2, 6)):
                     yield Fault(at, "heal")
-                    yield Fault(at + 0.05, "partition", {"sides": rng.choice(_CUTS)(rng, self._names)})
+                    yield Fault(at + 0.05, "partition", {"sides": rng.choice(_PARTITION_SHAPES)(rng, self._names)})
             yield Fault(end, "heal")
 
     def outages(self) -> Iterator[Fault]:
         """Isolate a data centre, or crash all its nodes at once."""
         assert self._sites is not None, "a theme with outages has data centres"
         rng, dcs = self._rng, self._sites.dcs
-        for begin, end in self._spells(1.0, 8.0):
+        for begin, end in self._fault_periods(1.0, 8.0):
             chosen = rng.choice(sorted(set(dcs.values())))
             names = [name for name, dc in dcs.items() if dc == chosen]
             if rng.random() < 0.5:
@@ -57,7 +57,7 @@ class Nemesis:
     def bad_lines(self) -> Iterator[Fault]:
         """Delay messages and drop, duplicate or reorder up to 30 % of them, or clog links completely."""
         rng = self._rng
-        for begin, end in self._spells(1.0, 6.0):
+        for begin, end in self._fault_periods(1.0, 6.0):
             ways = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
             if rng.random() < 0.2:
                 yield Fault(begin, "clog", {"ways": ways.replace("* -> *", f"{rng.choice(self._names)} -> *")})
@@ -72,7 +72,7 @@ class Nemesis:
 
     def crashes(self) -> Iterator[Fault]:
         """Kill, power off or stop one or two nodes at a time, and restart them."""
-        for begin, end in self._spells(0.2, 4.0):
+        for begin, end in self._fault_periods(0.2, 4.0):
             for name in self._rng.sample(self._names, self._rng.choice([1, 1, 2])):
                 yield self._crash(begin, name)
                 yield Fault(end, "start", {"node": name})
@@ -88,7 +88,7 @@ class Nemesis:
 
     def pauses(self) -> Iterator[Fault]:
         """Pause nodes for up to three seconds, which can exceed every heartbeat timeout."""
-        for begin, end in self._spells(0.1, 3.0):
+        for begin, end in self._fault_periods(0.1, 3.0):
             name = self._rng.choice(self._names)
             yield Fault(begin, "pause", {"node": name})
             yield Fault(end, "resume", {"node": name})
@@ -96,7 +96,7 @@ class Nemesis:
     def clocks(self) -> Iterator[Fault]:
         """Change the rates of clocks, and make wall clocks jump by up to ten minutes."""
         rng = self._rng
-        for begin, end in self._spells(0.5, 4.0):
+        for begin, end in self._fault_periods(0.5, 4.0):
             name = rng.choice(self._names)
             yield Fault(begin, "run_clock", {"node": name, "rate": rounded(rng.choice([0.5, 0.9, 1.1, 2.0]))})
             yield Fault(begin, "jump_clock", {"node": name, "by_ms": rng.randint(-600_000, 600_000)})
@@ -110,7 +110,7 @@ class Nemesis:
         the restart.
         """
         rng = self._rng
-        for begin, end in self._spells(0.5, 4.0):
+        for begin, end in self._fault_periods(0.5, 4.0):
             name = rng.choice(self._names)
             kind = rng.choice(["fill_disk", "break_disk", "slow_disk"])
             if kind == "slow_disk":
@@ -138,7 +138,7 @@ class Nemesis:
         rng = self._rng
         for name in self._names:
             yield Fault(rounded(rng.uniform(0, 0.5) * self._end), "copy_disk", {"node": name})
-        for begin, end in self._spells(0.1, 1.5):
+        for begin, end in self._fault_periods(0.1, 1.5):
             name = rng.choice(self._names)
             yield Fault(begin, rng.choice(["replace_disk", "replace_disk", "restore_disk"]), {"node": name})
             yield Fault(end, "start", {"node": name})
@@ -155,7 +155,7 @@ class Nemesis:
     def moves(self) -> Iterator[Fault]:
         """Trigger rebalancing by changing weights, and by decommissioning nodes that then rejoin with an empty disk."""
         rng = self._rng
-        for begin, end in self._spells(0.2, 2.0):
+        for begin, end in self._fault_periods(0.2, 2.0):
             name = rng.choice(self._names)
             if rng.random() < 0.6:
                 yield Fault(begin, "weigh", {"node": name, "weight": rng.choice([0.2, 1.0, 5.0])})
@@ -166,7 +166,7 @@ class Nemesis:
     def workers(self) -> Iterator[Fault]:
         """Force flushes and compactions, and kill the worker or crash the node while they run."""
         rng = self._rng
-        for begin, end in self._spells(0.3, 2.0):
+        for begin, end in self._fault_periods(0.3, 2.0):
             for name in rng.sample(self._names, rng.choice([1, 2])):
                 for at in self._instants(begin, end, rng.randint(1, 3)):
                     yield Fault(at, rng.choice(["flush", "compact"]), {"node": name})
@@ -179,7 +179,7 @@ class Nemesis:
     def blackouts(self) -> Iterator[Fault]:
         """Slow some disks and cut the power of all nodes at once, so that no data survive in memory."""
         rng = self._rng
-        for begin, end in self._spells(0.3, 2.0):
+        for begin, end in self._fault_periods(0.3, 2.0):
             for name in self._names:
                 yield Fault(begin, "slow_disk", {"node": name, "seconds": rng.choice([0.0, 0.05])})
                 yield Fault(end, "lose_power", {"node": name})
@@ -195,7 +195,7 @@ class Nemesis:
         for at, name in zip(self._instants(middle, self._end, len(group)), rng.sample(group, len(group)), strict=True):
             yield Fault(at, "start", {"node": name})
 
-    def _spells(self, shortest: float, longest: float) -> Iterator[tuple[float, float]]:
+    def _fault_periods(self, shortest: float, longest: float) -> Iterator[tuple[float, float]]:
         """Yield the start and end times of fault periods, which are separated by quiet periods."""
         at = self._rng.uniform(0.2, 2.0)
         while True:
@@ -209,7 +209,7 @@ class Nemesis:
         return sorted(rounded(self._rng.uniform(begin, end)) for _ in range(count))
 
 
-def _lone(rng: Random, names: list[str]) -> str:
+def _isolated_node(rng: Random, names: list[str]) -> str:
     return rng.choice(names)
 
 
@@ -243,7 +243,14 @@ def _one_way(rng: Random, names: list[str]) -> str:
     return f"{','.join(shuffled[:cut])} -> {','.join(shuffled[cut:])}"
 
 
-_CUTS: list[Callable[[Random, list[str]], str]] = [_lone, _halves, _halves, _bridge, _ring, _one_way]
+_PARTITION_SHAPES: list[Callable[[Random, list[str]], str]] = [
+    _isolated_node,
+    _halves,
+    _halves,
+    _bridge,
+    _ring,
+    _one_way,
+]
 
 THEMES: dict[str, tuple[str, ...]] = {
     "calm": (),

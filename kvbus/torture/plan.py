@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, cast
 
 from kvbus.config.data_centres import WITNESS, Sites
-from kvbus.core.faults.partition_spec import directed_ways, parted_ways
+from kvbus.core.faults.partition_spec import parse_directions, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
@@ -23,8 +23,8 @@ WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches")
 _SWARM_FIELDS = ("spare_nodes", "layout", "workloads")
 _SWARM_FAULTS = ("force_remove", "add_keyspace", "set_keyspace", "corrupt_table", "lose_log_tail")
 _MAY_BE_NEGATIVE = ("seed", "by_ms")
-_MOST = 1_000_000_000
-_LEAST_IN_SITES = 3
+_MAX_VALUE = 1_000_000_000
+_MIN_NODES_WITH_SITES = 3
 _PARTITIONS = tuple(1 << bits for bits in range(13))
 
 FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
@@ -69,11 +69,11 @@ class Fault:
 
     at: float
     kind: str
-    told: Mapping[str, object] = field(default_factory=dict[str, object])
+    params: Mapping[str, object] = field(default_factory=dict[str, object])
 
     def as_map(self) -> dict[str, object]:
         """Return the fault in the form that it has in a plan's JSON."""
-        return {"at": self.at, "kind": self.kind, **self.told}
+        return {"at": self.at, "kind": self.kind, **self.params}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -114,11 +114,11 @@ class Plan:
         return {DEFAULT_KEYSPACE: "ap", "ledger": "cp"} if self.mode == BOTH_MODES else {DEFAULT_KEYSPACE: self.mode}
 
     @property
-    def doubles(self) -> bool:
+    def duplicates_messages(self) -> bool:
         """Whether messages may arrive twice, which no real link does. A client's put can then create two versions."""
-        return any(fault.told.get("duplicate") for fault in self.faults)
+        return any(fault.params.get("duplicate") for fault in self.faults)
 
-    def laid_out(self) -> Sites | None:
+    def site_layout(self) -> Sites | None:
         """Return the layout of the nodes in data centres, or None if the plan has no layout."""
         if self.layout:
             return Sites.read(self.layout)
@@ -166,11 +166,11 @@ def read_plan(text: str) -> Plan:
     if "seed" not in values:
         raise ConfigError('a plan needs a "seed"')
     plan = replace(_DEFAULTS, **cast("dict[str, Any]", values))
-    _check_together(plan)
+    _validate(plan)
     return plan
 
 
-def _check_together(plan: Plan) -> None:
+def _validate(plan: Plan) -> None:
     """Validate the plan's sizes and the nodes, sides and probabilities of its faults.
 
     Raises:
@@ -185,18 +185,18 @@ def _check_together(plan: Plan) -> None:
         raise ConfigError(f"partitions is {plan.partitions}; it should be a power of two up to {_PARTITIONS[-1]}")
     if plan.raft_groups not in _PARTITIONS:
         raise ConfigError(f"raft_groups is {plan.raft_groups}; it should be a power of two up to partitions")
-    if plan.sites and plan.nodes < _LEAST_IN_SITES:
-        raise ConfigError(f"a plan with sites has at least {_LEAST_IN_SITES} nodes")
+    if plan.sites and plan.nodes < _MIN_NODES_WITH_SITES:
+        raise ConfigError(f"a plan with sites has at least {_MIN_NODES_WITH_SITES} nodes")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
-        place, told = f"faults[{number}] ({fault.kind})", fault.told
+        place, told = f"faults[{number}] ({fault.kind})", fault.params
         if fault.at > plan.seconds:
             raise ConfigError(f"{place}: at {fault.at:g} s the workload of {plan.seconds:g} s is over")
         try:
             if "sides" in told:
-                parted_ways(str(told["sides"]), names)
+                parse_partition(str(told["sides"]), names)
             if "ways" in told:
-                directed_ways(str(told["ways"]), names)
+                parse_directions(str(told["ways"]), names)
         except ConfigError as error:
             raise ConfigError(f"{place}: {error}") from None
         for name in ("node", "via"):
@@ -223,7 +223,7 @@ def _check_swarm(plan: Plan) -> None:
     if plan.theme != SWARM:
         used = [name for name in _SWARM_FIELDS if getattr(plan, name)]
         used += [fault.kind for fault in plan.faults if fault.kind in _SWARM_FAULTS]
-        used += ["via" for fault in plan.faults if "via" in fault.told]
+        used += ["via" for fault in plan.faults if "via" in fault.params]
         if used:
             raise ConfigError(f'{used[0]} needs "theme": "{SWARM}"')
     elif plan.mode not in ("ap", "cp", BOTH_MODES):
@@ -278,9 +278,9 @@ def _checked(name: str, value: object, kind: type) -> object:
         value = float(value)
     if type(value) is not kind:
         raise ConfigError(f"{name} is {value!r}; it should be a {kind.__name__}")
-    least = -_MOST if name.endswith(_MAY_BE_NEGATIVE) else 0
-    if isinstance(value, int | float) and not least <= value <= _MOST:
-        raise ConfigError(f"{name} is {value!r}; it should be from {least} to {_MOST}")
+    least = -_MAX_VALUE if name.endswith(_MAY_BE_NEGATIVE) else 0
+    if isinstance(value, int | float) and not least <= value <= _MAX_VALUE:
+        raise ConfigError(f"{name} is {value!r}; it should be from {least} to {_MAX_VALUE}")
     return value
 
 

@@ -29,7 +29,7 @@ def shrink(plan: Plan, still_fails: StillFails, *, tries: int = 200) -> tuple[Pl
             return best, tries - search.left
 
 
-def fails_alike(checker: str) -> StillFails:
+def fails_checker(checker: str) -> StillFails:
     """Return a predicate that runs a plan and reports whether ``checker`` still fails."""
     return lambda plan: any(verdict.checker == checker and not verdict.passed for verdict in run_plan(plan).verdicts)
 

@@ -85,7 +85,7 @@ def _plain_reply(call: Call) -> bytes | None:
 
 def _fill_batch(reply: dict[str, object], call: Call, reply_bytes: int) -> None:
     if call.kind == "get":
-        _cut_to_size(call, reply_bytes)
+        _truncate_to_size(call, reply_bytes)
     reply[call.token_name + "s"] = call.tokens
     if call.errors:
         call.errors.sort(key=_index_of)
@@ -96,7 +96,7 @@ def _index_of(entry: tuple[int, ClientError]) -> int:
     return entry[0]
 
 
-def _cut_to_size(call: Call, reply_bytes: int) -> None:
+def _truncate_to_size(call: Call, reply_bytes: int) -> None:
     values = call.values
     token_bytes = sum([len(token) for token in call.tokens if type(token) is bytes])
     if sum(map(len, chain.from_iterable(values))) + token_bytes + len(values) * 64 < reply_bytes // 2:

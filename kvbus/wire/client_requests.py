@@ -57,11 +57,11 @@ class Intake:
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
         # The columns of the previous request, cached because the next request usually belongs to the same ones.
         self._last: RequestColumns | None = None
-        self._alone: list[RequestColumns] = []
+        self._unbatched: list[RequestColumns] = []
         self._scans: list[ScanRequest] = []
         self._node_requests: list[NodeRequest] = []
         # Separate columns for the current request, used if it must wait for an earlier one from the same client.
-        self._divided: RequestColumns | None = None
+        self._partly_held: RequestColumns | None = None
         self.refused: list[Call] = []
         self.operations = 0
         self._parsers: Mapping[str, Callable[[ClientOrigin | PeerOrigin, int | bytes, dict[str, object]], None]] = {
@@ -93,7 +93,7 @@ class Intake:
             if waited_ms < _WAIT_STEP_MS and (plain := plain_request(body)) is not None:
                 request_id, name, key, value = plain
                 op = "get" if value is None else "put"
-                if self._takes_plain(origin, request_id, op, name, key, value):
+                if self._add_plain(origin, request_id, op, name, key, value):
                     return
             fields = decode_map(body)
             request_id = request_fields.request_id(fields)
@@ -105,14 +105,14 @@ class Intake:
             if type(origin) is ClientOrigin and origin.grant is not None:
                 origin.grant.check(op, fields)
             if waited_ms >= _WAIT_STEP_MS:
-                _take_off_deadline(fields, waited_ms)
+                _reduce_deadline(fields, waited_ms)
             parser(origin, request_id, fields)
         except CborError as error:
             self._refuse(origin, None, op, BadRequest(f"not a strict CBOR map: {error}"))
         except ClientError as error:
             self._refuse(origin, request_id, op, error)
 
-    def _takes_plain(
+    def _add_plain(
         self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
     ) -> bool:
         """Accept a get or put without options. Return False if it is invalid, so that the full parser reports why."""
@@ -147,13 +147,13 @@ class Intake:
         """Reject a message that is neither a single frame nor an empty delimiter followed by a single frame."""
         self._refuse(origin, None, "?", BadRequest(f"a request is one frame (REQ: after an empty one), not {count}"))
 
-    def hand_over(self, tick: Tick) -> list[Call]:
+    def drain_into(self, tick: Tick) -> list[Call]:
         """Move the collected requests into ``tick``, and return the rejected calls."""
         refused = self.refused
         self.operations = 0
-        if self._columns or self._alone:
-            tick.requests = [*self._columns.values(), *self._alone]
-            self._columns, self._alone, self._last = {}, [], None
+        if self._columns or self._unbatched:
+            tick.requests = [*self._columns.values(), *self._unbatched]
+            self._columns, self._unbatched, self._last = {}, [], None
         if self._scans:
             tick.scans, self._scans = self._scans, []
         if self._node_requests:
@@ -210,8 +210,8 @@ class Intake:
         columns.calls.append(call)
         columns.slots.append(0)
         columns.keys.append(key)
-        if columns is self._divided:
-            self._divide(columns)
+        if columns is self._partly_held:
+            self._split_held(columns)
 
     def _batch(self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]) -> None:
         op = cast("str", fields["op"])
@@ -238,8 +238,8 @@ class Intake:
         columns.calls += [call] * count
         columns.slots += range(count)
         columns.keys += keys
-        if columns is self._divided:
-            self._divide(columns)
+        if columns is self._partly_held:
+            self._split_held(columns)
 
     def _scan(self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]) -> None:
         keyspace = self._keyspace(fields, "scan")
@@ -279,17 +279,17 @@ class Intake:
 
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
         """Return the columns for ``call``. It gets separate columns if some of its operations must wait."""
-        if self._held is None or self._held.admits(call, name, keys):
+        if self._held is None or self._held.try_start(call, name, keys):
             last = self._last
             if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:
                 last = self._last = self._column(call.kind, name, options)
             return last
-        self._divided = RequestColumns(call.kind, name, options)
-        return self._divided
+        self._partly_held = RequestColumns(call.kind, name, options)
+        return self._partly_held
 
-    def _divide(self, columns: RequestColumns) -> None:
+    def _split_held(self, columns: RequestColumns) -> None:
         """Queue the operations that must wait, and add the others to this tick's columns."""
-        self._divided = None
+        self._partly_held = None
         begun = cast("HeldOperations", self._held).hold(columns)
         if begun.keys:
             self._column(columns.kind, columns.keyspace, columns.options).extend(begun)
@@ -297,8 +297,8 @@ class Intake:
     def _column(self, kind: str, name: str, options: Options) -> RequestColumns:
         if options.explain:
             # An explanation describes a whole batch, so this key needs a batch of its own.
-            self._alone.append(RequestColumns(kind, name, options))
-            return self._alone[-1]
+            self._unbatched.append(RequestColumns(kind, name, options))
+            return self._unbatched[-1]
         columns = self._columns.get((kind, name, options))
         if columns is None:
             columns = self._columns[(kind, name, options)] = RequestColumns(kind, name, options)
@@ -319,7 +319,7 @@ class Intake:
         return keyspace
 
 
-def _take_off_deadline(fields: dict[str, object], waited_ms: int) -> None:
+def _reduce_deadline(fields: dict[str, object], waited_ms: int) -> None:
     """Subtract the queueing time from the request's deadline.
 
     Raises:

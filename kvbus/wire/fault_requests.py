@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from kvbus.core.faults.link_rules import KINDS, PARTITION, Rule
-from kvbus.core.faults.partition_spec import Way, parted_ways
+from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.wire import request_fields
 
@@ -24,14 +24,14 @@ FIELDS: Mapping[str, frozenset[str]] = {
 """The fields that each fault operation accepts in addition to the common request fields."""
 
 
-class FaultOrder(NamedTuple):
+class FaultRequest(NamedTuple):
     """The rules to install, one per link direction, and the ends of the links at which they apply."""
 
-    rules: Sequence[tuple[Way, Rule]]
+    rules: Sequence[tuple[LinkDirection, Rule]]
     ends: tuple[End, ...]
 
 
-def fault_order(op: str, fields: Mapping[str, object], names: Sequence[str]) -> FaultOrder:
+def parse_fault_request(op: str, fields: Mapping[str, object], names: Sequence[str]) -> FaultRequest:
     """Parse an ``admin.partition`` or ``admin.fault`` request. ``names`` lists the cluster's nodes.
 
     Raises:
@@ -45,17 +45,17 @@ def fault_order(op: str, fields: Mapping[str, object], names: Sequence[str]) -> 
         raise BadRequest("chance must be a number above 0 and at most 1, such as 0.3")
     numbers = {
         "chance": 1.0 if chance is None else float(cast("float", chance)),
-        "ms": _whole(fields, "ms"),
-        "jitter_ms": _whole(fields, "jitter_ms"),
+        "ms": _integer(fields, "ms"),
+        "jitter_ms": _integer(fields, "jitter_ms"),
     }
     try:
-        written = _written(fields, names)
-        return FaultOrder([(way, _rule(kind, text, numbers)) for way, text in written], ends)
+        written = _directions(fields, names)
+        return FaultRequest([(way, _rule(kind, text, numbers)) for way, text in written], ends)
     except ConfigError as error:
         raise BadRequest(str(error)) from error
 
 
-def rule_map(way: Way, rule: Rule, *, at: End, lost: int, held_bytes: int) -> dict[str, object]:
+def rule_map(way: LinkDirection, rule: Rule, *, at: End, lost: int, held_bytes: int) -> dict[str, object]:
     """Return an active rule in the form in which it appears in replies."""
     return {
         "from": way[0],
@@ -81,7 +81,7 @@ def _rule(kind: str, sides: str, numbers: Mapping[str, float]) -> Rule:
     )
 
 
-def _written(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[Way, str]]:
+def _directions(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[LinkDirection, str]]:
     """Return the link directions that the request selects, each with its display text."""
     sides, ways = fields.get("sides"), fields.get("ways")
     if (sides is None) == (ways is None):
@@ -90,13 +90,13 @@ def _written(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[W
         if type(sides) is not str or len(sides) > _MAX_TEXT:
             raise BadRequest(f'sides must be text of at most {_MAX_TEXT} characters, such as "n1 | n2,n3"')
         text = " ".join(sides.split())
-        return [(way, text) for way in parted_ways(text, names)]
+        return [(way, text) for way in parse_partition(text, names)]
     if type(ways) is not list or not ways:
         raise BadRequest('ways must be an array of pairs, such as [["n1", "n2"]]')
     return [(way, f"{way[0]} -> {way[1]}") for way in (_way(each, names) for each in cast("list[object]", ways))]
 
 
-def _way(found: object, names: Sequence[str]) -> Way:
+def _way(found: object, names: Sequence[str]) -> LinkDirection:
     pair = cast("list[object]", found) if type(found) is list else []
     if len(pair) != 2 or pair[0] == pair[1]:
         raise BadRequest('each of ways must be a pair of two nodes, sender and receiver, such as ["n1", "n2"]')
@@ -122,7 +122,7 @@ def _kind(fields: Mapping[str, object]) -> str:
     raise BadRequest(f"kind must be one of {', '.join(KINDS)}")
 
 
-def _whole(fields: Mapping[str, object], name: str) -> int:
+def _integer(fields: Mapping[str, object], name: str) -> int:
     found = fields.get(name)
     if found is None:
         return 0

@@ -16,7 +16,7 @@ _MAX_FORMER_IDS = 32
 """Keeps a hello well below its size limit."""
 
 
-class Known(NamedTuple):
+class KnownPeer(NamedTuple):
     """The stored state of a peer: the id of its data directory and its highest incarnation."""
 
     node_id: str
@@ -57,7 +57,7 @@ class Handshake:
         self,
         own: Hello,
         members: Mapping[str, NodeIndex],
-        known: Mapping[str, Known],
+        known: Mapping[str, KnownPeer],
         *,
         joined: bool,
         filling: bool = False,
@@ -75,7 +75,7 @@ class Handshake:
         # The last incarnation recorded in this directory if it is a copy. It is reset once a peer accepts the node.
         self.copy_of = own.copy_of
         self.former_ids = own.former_ids
-        self._was_filled = False
+        self._was_rebuilt = False
         # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
 
@@ -88,7 +88,7 @@ class Handshake:
     def _epoch(self) -> int:
         return self._own.epoch if self._topology is None else self._topology.epoch
 
-    def renewed(self) -> None:
+    def topology_changed(self) -> None:
         """Adapt to a new topology by forgetting members whose name now belongs to a different member."""
         for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
             del self.known[name]
@@ -101,7 +101,7 @@ class Handshake:
         known = self.known.get(member)
         return replace(self.own, to=member, knows="" if known is None else known.node_id)
 
-    def judge(self, hello: Hello) -> Refusal | None:
+    def check_hello(self, hello: Hello) -> Refusal | None:
         """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded."""
         own = self._own
         if hello.version != PEER_PROTOCOL_VERSION:
@@ -172,7 +172,7 @@ class Handshake:
                 self._replaced[hello.name] = hello.incarnation
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
-        self.known[hello.name] = Known(hello.node_id, hello.incarnation)
+        self.known[hello.name] = KnownPeer(hello.node_id, hello.incarnation)
         self.features[hello.name] = hello.features
         return None
 
@@ -180,21 +180,21 @@ class Handshake:
         node = self._members.get(name)
         return node is not None and (self._topology is None or bool(self._topology.living >> node & 1))
 
-    def welcomed(self, fills: bool) -> bool:
+    def handle_welcome(self, fills: bool) -> bool:
         """Handle a peer's WELCOME, and return whether the state has changed and must be persisted.
 
         ``fills`` means that, according to the peer, this node's data directory replaces another one.
         """
-        fills = fills and not self._was_filled
+        fills = fills and not self._was_rebuilt
         is_new = not self.joined or self.copy_of > 0 or (fills and not self.filling)
         self.joined, self.copy_of, self.filling = True, 0, self.filling or fills
         return is_new
 
-    def filled(self) -> None:
+    def mark_rebuilt(self) -> None:
         """Record that the rebuild is complete. Peers keep requesting a rebuild until this node restarts."""
-        self.filling, self._was_filled = False, True
+        self.filling, self._was_rebuilt = False, True
 
-    def is_to_fill(self, hello: Hello) -> bool:
+    def needs_rebuild(self, hello: Hello) -> bool:
         """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""
         return self._replaced.get(hello.name) == hello.incarnation
 

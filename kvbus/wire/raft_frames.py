@@ -10,24 +10,24 @@ from struct import Struct, pack, unpack_from
 from struct import error as struct_error
 
 from kvbus.consensus.messages import (
-    Append,
-    AppendAnswer,
+    AppendEntries,
+    AppendResponse,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     Message,
-    TakeOver,
-    Vote,
-    VoteAnswer,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
 )
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
 _APPEND = 1
 _FIXED: Mapping[int, tuple[type[Message], Struct]] = {
-    2: (AppendAnswer, Struct("<QQ?QQQ")),
-    3: (Vote, Struct("<QQQ??")),
-    4: (VoteAnswer, Struct("<Q??Q")),
-    5: (TakeOver, Struct("<Q")),
+    2: (AppendResponse, Struct("<QQ?QQQ")),
+    3: (RequestVote, Struct("<QQQ??")),
+    4: (VoteResponse, Struct("<Q??Q")),
+    5: (TimeoutNow, Struct("<Q")),
 }
 _NUMBERS: Mapping[type, int] = {kind: number for number, (kind, _) in _FIXED.items()}
 _APPEND_HEAD = Struct("<BQQQQI")
@@ -39,7 +39,7 @@ _BEAT_ANSWER = Struct("<IQQQ")
 
 def pack_message(message: Message) -> bytes:
     """Encode any message except a heartbeat or a heartbeat response."""
-    if isinstance(message, Append):
+    if isinstance(message, AppendEntries):
         term, previous_index, previous_term, terms, entries, commit = message
         count = len(terms)
         if count == 1:
@@ -63,7 +63,9 @@ def unpack_message(data: bytes) -> Message:
         if data[0] == _APPEND and len(data) >= _APPEND_ONE.size:
             _, term, previous_index, previous_term, commit, count, its_term, items, size = _APPEND_ONE.unpack_from(data)
             if count == items == 1 and len(data) == _APPEND_ONE.size + size:
-                return Append(term, previous_index, previous_term, (its_term,), (data[_APPEND_ONE.size :],), commit)
+                return AppendEntries(
+                    term, previous_index, previous_term, (its_term,), (data[_APPEND_ONE.size :],), commit
+                )
         if data[0] == _APPEND:
             _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
             begin = _APPEND_HEAD.size
@@ -71,7 +73,7 @@ def unpack_message(data: bytes) -> Message:
             entries, end = unpack_full_column(data, begin + 8 * count)
             if len(entries) != count or end != len(data):
                 raise PeerProtocolError("an append must have one term per entry and no trailing bytes")
-            return Append(term, previous_index, previous_term, terms, tuple(entries), commit)
+            return AppendEntries(term, previous_index, previous_term, terms, tuple(entries), commit)
         kind, form = _FIXED[data[0]]
         if len(data) != 1 + form.size:
             raise PeerProtocolError(f"invalid Raft message length: {len(data)} bytes")
@@ -96,12 +98,12 @@ def unpack_beats(data: bytes) -> list[tuple[int, Heartbeat]]:
     return [(group, Heartbeat(*rest)) for group, *rest in _BEAT.iter_unpack(data)]
 
 
-def pack_beat_answers(answers: Iterable[tuple[int, HeartbeatAnswer]]) -> bytes:
+def pack_beat_answers(answers: Iterable[tuple[int, HeartbeatResponse]]) -> bytes:
     """Encode heartbeat responses, each with its group."""
     return b"".join([_BEAT_ANSWER.pack(group, *answer) for group, answer in answers])
 
 
-def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatAnswer]]:
+def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatResponse]]:
     """Decode heartbeat responses.
 
     Raises:
@@ -109,4 +111,4 @@ def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatAnswer]]:
     """
     if len(data) % _BEAT_ANSWER.size:
         raise PeerProtocolError(f"invalid length of heartbeat responses: {len(data)} bytes")
-    return [(group, HeartbeatAnswer(*rest)) for group, *rest in _BEAT_ANSWER.iter_unpack(data)]
+    return [(group, HeartbeatResponse(*rest)) for group, *rest in _BEAT_ANSWER.iter_unpack(data)]

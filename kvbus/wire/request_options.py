@@ -60,7 +60,7 @@ _PLAIN: Mapping[str, frozenset[str]] = {
 }
 """For each operation, the fields that set no options in any mode."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
-_EVERY_MODES = frozenset(
+_MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
 )
 UNSERVED = frozenset({"update"})
@@ -89,7 +89,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         return DEFAULT_OPTIONS
     plain = True
     for name, value in fields.items():
-        if name not in _EVERY_MODES:
+        if name not in _MODE_INDEPENDENT_FIELDS:
             option = "ctx" if name == "ctxs" else name
             plain = plain and option == "ctx"
             # A false flag or a null token is equivalent to an omitted field.

@@ -8,7 +8,7 @@ from kvbus.ports.disk import Disk
 from kvbus.ports.engine import EngineSettings, OpenEngine
 from kvbus.ports.engine_tools import EngineTools
 from kvbus.ports.worker import Worker
-from kvbus_storage.engine_marker import refuse_rocks
+from kvbus_storage.engine_marker import reject_rocks_data
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.lsm.opening import open_lsm
 from kvbus_storage.memory_engine import MemoryEngine, open_engine
@@ -24,7 +24,7 @@ def _open_lsm(
     clock: Callable[[], float],
     on_sync: Callable[[float], None] | None = None,
 ) -> LsmEngine:
-    refuse_rocks(disk)
+    reject_rocks_data(disk)
     return open_lsm(disk, EngineOptions.of(settings), worker, clock=clock, on_sync=on_sync)
 
 
@@ -36,7 +36,7 @@ def _open_memory(
     clock: Callable[[], float],
     on_sync: Callable[[float], None] | None = None,
 ) -> MemoryEngine:
-    refuse_rocks(disk)
+    reject_rocks_data(disk)
     return open_engine(disk, EngineOptions.of(settings), clock=clock, on_sync=on_sync)
 
 

@@ -28,7 +28,7 @@ def is_lack_of_space(error: OSError) -> bool:
     return error.errno in _FULL or error.errno in _NO_FILES
 
 
-def fix_of(error: OSError) -> str:
+def space_error_message(error: OSError) -> str:
     """Return the error message for a client whose write was rejected because of ``error``."""
     if error.errno == EFBIG:
         return _TOO_LARGE_MESSAGE

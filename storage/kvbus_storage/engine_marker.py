@@ -14,20 +14,20 @@ ROCKS_FOLDER = "rocks"
 _ROCKS_ROOT = "CURRENT"
 
 
-def refuse_rocks(disk: Disk) -> None:
+def reject_rocks_data(disk: Disk) -> None:
     """Raise ``ConfigError`` if the directory contains a RocksDB database."""
     if _ROCKS_ROOT in disk.list(ROCKS_FOLDER):
         raise ConfigError('the data directory has a RocksDB database: it needs [storage] engine = "rocks"')
 
 
-def refuse_tables(disk: Disk) -> None:
+def reject_lsm_data(disk: Disk) -> None:
     """Raise ``ConfigError`` if the directory contains the manifest of the LSM engine."""
     if any(manifest_number(name) is not None for name in disk.list()):
         raise ConfigError('the data directory has tables: they need [storage] engine = "lsm"')
 
 
-def refuse_log(disk: Disk) -> None:
+def reject_commit_log(disk: Disk) -> None:
     """Raise ``ConfigError`` if the directory contains a commit log or the manifest of the LSM engine."""
-    refuse_tables(disk)
+    reject_lsm_data(disk)
     if any(segment_number(name) is not None for name in disk.list()):
         raise ConfigError('the data directory has a commit log: it needs [storage] engine = "lsm" or "memory"')

@@ -14,7 +14,7 @@ from types import TracebackType
 
 from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly, ShuttingDown
-from kvbus_storage.disk_space import fix_of, is_lack_of_space
+from kvbus_storage.disk_space import is_lack_of_space, space_error_message
 from kvbus_storage.options import EngineOptions
 
 logger = logging.getLogger(__name__)
@@ -116,15 +116,15 @@ class EngineState:
             ShuttingDown: The engine is closed.
         """
         if not self.running:
-            self.refuse()
+            self.raise_not_running()
         if self.read_only:
-            raise self.refusal()
+            raise self.read_only_error()
 
-    def refusal(self) -> ReadOnly:
+    def read_only_error(self) -> ReadOnly:
         """Return the error for a write to a read-only engine."""
         return ReadOnly(self._full or self._stalled)
 
-    def refuse(self) -> None:
+    def raise_not_running(self) -> None:
         """Raise the error for a call to an engine that is not running.
 
         Raises:
@@ -143,7 +143,7 @@ class EngineState:
         self._stalled = _STALLED if is_stalled else ""
         self.read_only = bool(self._full or self._stalled)
 
-    def survive(self, error: OSError) -> None:
+    def handle_write_error(self, error: OSError) -> None:
         """Make the engine read-only if ``error`` means that the disk is full.
 
         Raises:
@@ -154,11 +154,11 @@ class EngineState:
             raise error
         if not self._full:
             logger.error("the engine is read-only from LSN %d on: %s", self.last_lsn, error)
-        self._full = fix_of(error)
+        self._full = space_error_message(error)
         self.read_only = True
         self._probe_at = self._clock() + _PROBE_SECONDS
 
-    def look_for_space(self, has_space: Callable[[], bool]) -> None:
+    def probe_free_space(self, has_space: Callable[[], bool]) -> None:
         """Accept writes again if a full disk has regained free space.
 
         The check runs at most once per second. Rejected writes are not retried.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-FIX = "Start the node with an empty data directory so that the other nodes rebuild it, or restore a backup."
+RECOVERY_ADVICE = "Start the node with an empty data directory so that the other nodes rebuild it, or restore a backup."
 """The advice in error messages about files that cannot be repaired."""
 
 

@@ -10,14 +10,14 @@ from kvbus.core.types import Lsn
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import ReadPath
-from kvbus_storage.engine_marker import refuse_tables
+from kvbus_storage.engine_marker import reject_lsm_data
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range, encode_batch, encode_keys
 from kvbus_storage.log.recovery import LogTail, read_base, recover_log
 from kvbus_storage.log.rewrite import rewrite_log
 from kvbus_storage.logged_engine import LoggedEngine
-from kvbus_storage.lsm.levels import Levels, Probes
+from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.lsm.view import View
 from kvbus_storage.memtable import Memtable, Undo
 from kvbus_storage.options import EngineOptions
@@ -48,9 +48,9 @@ def open_engine(
         ConfigError: A newer version of kvbus wrote the log, or the directory belongs to another engine.
         OSError: The disk failed.
     """
-    refuse_tables(disk)
+    reject_lsm_data(disk)
     replay = _Replay()
-    tail = recover_log(disk, read_base(disk), replay.take)
+    tail = recover_log(disk, read_base(disk), replay.apply_record)
     replay.raft.lost_votes = tail.lost_votes
     # Save the recovered LSN first, because a rewrite assigns further LSNs.
     table, recovered_lsn = replay.table, tail.last_lsn
@@ -99,13 +99,13 @@ class MemoryEngine(LoggedEngine[CommitLog]):
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return self._table.get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return self._table.multi_get(keys)
 
     def explain(self, key: bytes) -> ReadPath:
@@ -139,14 +139,14 @@ class MemoryEngine(LoggedEngine[CommitLog]):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return self._table.scan(start, end)
 
     def snapshot(self) -> View:
         """Return a point-in-time snapshot. This copies the whole memtable."""
         if not self._log.running:
-            self._log.refuse()
-        return View(self._log.applied_lsn, [self._table.copy()], Levels(), Probes())
+            self._log.raise_not_running()
+        return View(self._log.applied_lsn, [self._table.copy()], Levels(), FilterStats())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, immediately and durably."""
@@ -212,7 +212,7 @@ class _Replay:
         self.table = Memtable()
         self.raft = RecoveredRaft({})
 
-    def take(self, record: LogRecord, segment: int) -> None:
+    def apply_record(self, record: LogRecord, segment: int) -> None:
         """Replay one log record.
 
         Raises:
@@ -226,4 +226,4 @@ class _Replay:
             self.table.delete(decode_keys(record.payload))
         elif record.kind == Kind.DROP_RANGE:
             self.table = self.table.without(*decode_range(record.payload))
-        self.raft.take(record, segment)
+        self.raft.replay(record, segment)

@@ -26,7 +26,7 @@ class Undo:
 
     def __call__(self) -> None:
         """Restore the entries that the batch replaced. Newer batches must have been rolled back first."""
-        self.table.take_back(self)
+        self.table.roll_back(self)
 
 
 class Memtable:
@@ -76,7 +76,7 @@ class Memtable:
         """Yield the entry for each of ``keys``, falling back to the corresponding item of ``below``."""
         return map(self._records.get, keys, below)
 
-    def knows_none_of(self, keys: Iterable[bytes]) -> bool:
+    def contains_none_of(self, keys: Iterable[bytes]) -> bool:
         """Return whether none of ``keys`` has an entry."""
         return self._records.keys().isdisjoint(keys)
 
@@ -151,13 +151,13 @@ class Memtable:
             self._sorted = SortedKeys()
         return Undo(self, list(previous), list(previous.values()))
 
-    def remove(self, keys: Sequence[bytes]) -> Undo:
+    def put_tombstones(self, keys: Sequence[bytes]) -> Undo:
         """Write tombstones for ``keys``, which shadow any older entries."""
         self.removals += len(keys)
         return self.put(keys, [REMOVED] * len(keys))
 
     def copy(self) -> Memtable:
-        self.group_new_keys()
+        self.index_new_keys()
         other = Memtable()
         other._records = dict(self._records)
         other.get = other._records.get
@@ -169,7 +169,7 @@ class Memtable:
         """Return a copy without the keys with ``start <= key < end``."""
         return Memtable({key: record for key, record in self._records.items() if not start <= key < end})
 
-    def take_back(self, undo: Undo) -> None:
+    def roll_back(self, undo: Undo) -> None:
         """Roll back the newest batch."""
         for key, old in zip(undo.keys, undo.previous, strict=True):
             record = self._records.pop(key, None)
@@ -182,7 +182,7 @@ class Memtable:
         if self._sorted:
             self._sorted = SortedKeys()
 
-    def take_out(self, most: int) -> dict[bytes, bytes]:
+    def pop_entries(self, most: int) -> dict[bytes, bytes]:
         """Remove and return up to ``most`` entries. The memtable must have no readers."""
         self._sorted.drop(most)
         take = self._records.popitem
@@ -202,7 +202,7 @@ class Memtable:
         self._data_bytes -= self._data_bytes * count // max(size, 1)
         return count
 
-    def forget(self, keys: deque[bytes], most: int, down_to_bytes: int) -> None:
+    def evict(self, keys: deque[bytes], most: int, down_to_bytes: int) -> None:
         """Pop and evict up to ``most`` of the queued ``keys``, until memory usage falls to ``down_to_bytes``."""
         records, before, gone = self._records, len(self._records), 0
         over = self.memory_bytes - down_to_bytes
@@ -232,15 +232,15 @@ class Memtable:
 
     def range(self, start: bytes, end: bytes) -> tuple[list[bytes], list[bytes]]:
         """Return the keys with ``start <= key < end`` in order, and their entries, including tombstones."""
-        self.group_new_keys()
+        self.index_new_keys()
         keys = self._sorted.between(start, end)
         return keys, list(map(self._records.__getitem__, keys))
 
-    def has_removed(self, first: bytes, last: bytes) -> bool:
+    def has_tombstone_in(self, first: bytes, last: bytes) -> bool:
         """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""
         return REMOVED in self.range(first, last + b"\0")[1]
 
-    def group_new_keys(self) -> None:
+    def index_new_keys(self) -> None:
         """Add new keys to the scan index. Frequent calls save the next scan from indexing a large backlog."""
         if new := len(self._records) - len(self._sorted):
             self._sorted.add(islice(reversed(self._records), new), new)

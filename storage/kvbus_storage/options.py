@@ -17,7 +17,7 @@ _MANY_REMOVALS, _REMOVALS_AGE_S = 1000, 60.0
 """A memtable with this many tombstones is flushed within this time, because the deleted data still uses disk space."""
 _POLICIES = ("batch", "interval", "none")
 _COMPRESSIONS = ("lz4", "zstd", "none")
-_LOWEST = {
+_MINIMUMS = {
     "interval_ms": 1,
     "segment_bytes": 4096,
     "segment_batches": 1,
@@ -159,7 +159,7 @@ class EngineOptions:
             raise ConfigError(f"sync = {self.sync!r}: choose one of {', '.join(_POLICIES)}")
         if self.compression not in _COMPRESSIONS:
             raise ConfigError(f"compression = {self.compression!r}: choose one of {', '.join(_COMPRESSIONS)}")
-        for name, bound in _LOWEST.items():
+        for name, bound in _MINIMUMS.items():
             if getattr(self, name) < bound:
                 raise ConfigError(f"{name} = {getattr(self, name)}: choose {bound} or more")
         if not self.segment_age_s > 0:

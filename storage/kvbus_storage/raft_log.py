@@ -77,7 +77,7 @@ class RecoveredRaft:
         for number, index in applied.items():
             self._group(number).applied = index
 
-    def take(self, record: LogRecord, segment: int) -> None:
+    def replay(self, record: LogRecord, segment: int) -> None:
         """Replay one log record, if it concerns a Raft group.
 
         Raises:
@@ -288,7 +288,7 @@ class SegmentRaftLog:
             number: group for number, group in self._groups.items() if group.oldest is not None and group.oldest < base
         }
         for number, group in lagging.items():
-            unlogged = _begin_of_newest(group, _CARRIED_BYTES // len(lagging))
+            unlogged = _carry_over_start(group, _CARRIED_BYTES // len(lagging))
             # This skips the read-only check, because only this flush can free the space that writes need.
             undo = partial(_set_logged, group, group.oldest, group.unlogged)
             _set_logged(group, self._journal.segment, unlogged)
@@ -320,7 +320,7 @@ def _set_logged(group: Group, oldest: int | None, unlogged: int) -> None:
     group.oldest, group.unlogged = oldest, unlogged
 
 
-def _begin_of_newest(group: Group, most_bytes: int) -> int:
+def _carry_over_start(group: Group, most_bytes: int) -> int:
     """Return the lowest index that is followed by at most ``most_bytes`` of applied entries."""
     index, lowest = min(group.applied, group.last), max(group.unlogged, group.offset)
     while index > lowest:

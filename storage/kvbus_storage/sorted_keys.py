@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
 
-_HEAD_BYTES = 6
+_PREFIX_BYTES = 6
 """The length of the prefix by which keys are grouped. It identifies the keyspace and partition that a scan reads."""
 _FOLD_RATIO = 8
 
@@ -57,20 +57,20 @@ class SortedKeys:
         """Add ``count`` keys, none of which may already be in the set."""
         new = self._new
         for key in keys:
-            new[key[:_HEAD_BYTES]].append(key)
+            new[key[:_PREFIX_BYTES]].append(key)
         self._size += count
 
     def between(self, start: bytes, end: bytes) -> list[bytes]:
         """Return the keys with ``start <= key < end`` in order."""
-        first, last = start[:_HEAD_BYTES], end[:_HEAD_BYTES]
+        first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]
         if first == last:
-            return self._of(first, start, end)
+            return self._between_in_group(first, start, end)
         found: list[bytes] = []
         for head in sorted(head for head in {**self._runs, **self._new} if first <= head <= last):
-            found += self._of(head, start, end)
+            found += self._between_in_group(head, start, end)
         return found
 
-    def _of(self, head: bytes, start: bytes, end: bytes) -> list[bytes]:
+    def _between_in_group(self, head: bytes, start: bytes, end: bytes) -> list[bytes]:
         run, new = self._runs.get(head), self._new.pop(head, None)
         if run is None:
             if new is None:

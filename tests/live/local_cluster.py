@@ -105,7 +105,7 @@ class LocalCluster:
         """Send SIGKILL to the node directly, without the CLI's start-up delay."""
         os.kill(self.pid(name), signal.SIGKILL)
         self.wait_for_end(name)
-        self._place.note_stopped(name)
+        self._place.mark_stopped(name)
 
     def stop(self, name: str) -> None:
         """Stop the node cleanly."""
@@ -116,7 +116,7 @@ class LocalCluster:
 
     def wait_for_end(self, name: str) -> None:
         """Wait until the node's process has exited."""
-        assert self.node(name).wait_for_end(), f"{name} still runs"
+        assert self.node(name).wait_for_exit(), f"{name} still runs"
 
     def pid(self, name: str) -> int:
         """Return the node's process id, after asserting that the node is running."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from random import SystemRandom
 
 from kvbus.errors import ConfigError
-from kvbus.local.folder import HOST, PORTS_A_NODE, planned_node
+from kvbus.local.folder import HOST, PORTS_PER_NODE, planned_node
 from kvbus.local.ports import check_ports
 
 _TRIES = 50
@@ -26,12 +26,12 @@ atexit.register(_marks.close)
 def free_base_port(nodes: int) -> int:
     """Reserve a block of free ports for ``nodes`` nodes and return its first port."""
     for _ in range(_TRIES):
-        base = SystemRandom().randrange(_FIRST, _LAST - nodes * PORTS_A_NODE, PORTS_A_NODE)
+        base = SystemRandom().randrange(_FIRST, _LAST - nodes * PORTS_PER_NODE, PORTS_PER_NODE)
         with ExitStack() as marks:
             try:
                 for number in range(nodes):
                     mark = marks.enter_context(socket.socket())
-                    mark.bind((HOST, base + PORTS_A_NODE * (number + 1) - 1))
+                    mark.bind((HOST, base + PORTS_PER_NODE * (number + 1) - 1))
                 check_ports([planned_node(Path(), number, base) for number in range(nodes)])
             except (OSError, ConfigError):
                 continue

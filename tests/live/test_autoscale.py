@@ -10,7 +10,7 @@ import pytest
 from kvbus.autoscale.controller import Controller
 from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.local import LocalProvider
-from kvbus.autoscale.view import Watch
+from kvbus.autoscale.view import ClusterMonitor
 from kvbus.client import Client
 from kvbus.local.folder import ClusterFolder
 from tests.live.local_cluster import LocalCluster, local_cluster
@@ -32,7 +32,7 @@ def told_until(cluster: LocalCluster, target: float, last: str) -> list[str]:
         raise Killed
 
     def begin() -> Controller:
-        watch = Watch(lambda: cluster.addresses)
+        watch = ClusterMonitor(lambda: cluster.addresses)
         return Controller(
             rules, watch, LocalProvider(ClusterFolder(cluster.folder)), clock=monotonic, tell=tell, linger=2
         )
@@ -41,7 +41,7 @@ def told_until(cluster: LocalCluster, target: float, last: str) -> list[str]:
     while not said or said[-1] != last:
         assert monotonic() < give_up, said
         try:
-            steps.turn()
+            steps.reconcile()
         except Killed:
             steps = begin()
         sleep(0.3)

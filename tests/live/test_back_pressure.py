@@ -34,7 +34,7 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
         dealer.send(bodies[0])
         name = router.recv(copy=False)
         assert router.recv() == bodies[0]
-        pressure.slow_down(name.bytes, name)
+        pressure.throttle(name.bytes, name)
         arrived = 1
         while dealer.send(bodies[arrived]) or router.poll(150):
             assert router.recv_multipart()[1] == bodies[arrived]
@@ -42,12 +42,12 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
         router.send_multipart([name.bytes, b"a reply"])
         assert dealer.poll(10_000)
         assert not router.poll(0)
-        pressure.end()
+        pressure.release_all()
         for body in bodies[arrived + 1 :]:
             dealer.send(body)
         assert [router.recv_multipart()[1] for _ in bodies[arrived:]] == bodies[arrived:]
     finally:
-        pressure.end()
+        pressure.release_all()
         context.destroy(0)
 
 

@@ -256,7 +256,9 @@ def test_check_reports_ok_or_its_findings(cluster: LocalCluster) -> None:
     cluster.kill("n3")
     done = kvbus(cluster, "check")
     assert (done.returncode, done.stderr) == (1, "")
-    assert re.match(r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot reach it)\n", done.stdout)
+    assert re.match(
+        r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot reach it)\n", done.stdout
+    )
     assert as_json(cluster, "check", code=1)["findings"][0]["name"] == "n3"
 
 

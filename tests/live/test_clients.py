@@ -190,7 +190,7 @@ def test_reads_and_writes_go_on_when_a_node_stops(nodes: list[FakeNode]) -> None
 def test_in_flight_read_fails_over_when_its_node_stops(nodes: list[FakeNode]) -> None:
     nodes[0].silent = True
     with Client(nodes[0].address, deadline_ms=10_000) as client:
-        client._machine.links.follow(addresses(nodes))
+        client._machine.links.set_members(addresses(nodes))
         stopping = threading.Timer(0.3, nodes[0].stop)
         stopping.start()
         assert client.get(b"k").values == []

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import typer
 
-from kvbus.cli.transfer.dump import written
+from kvbus.cli.transfer.dump import open_output
 from kvbus.cli.transfer.load import load
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
@@ -177,10 +177,10 @@ def test_progress_is_shown_on_a_terminal(unharmed_cluster: LocalCluster, tmp_pat
 def test_dump_replaces_its_output_file_only_when_complete(tmp_path: Path) -> None:
     file = tmp_path / "dump.jsonl"
     file.write_text("old")
-    with pytest.raises(ZeroDivisionError), written(file) as target:
+    with pytest.raises(ZeroDivisionError), open_output(file) as target:
         target.writelines(b"%d" % (1 // n) for n in (1, 0))
     assert (file.read_text(), list(tmp_path.iterdir())) == ("old", [file])
-    with written(file) as target:
+    with open_output(file) as target:
         target.write(b"new")
     assert (file.read_text(), list(tmp_path.iterdir())) == ("new", [file])
 
@@ -190,7 +190,7 @@ def test_a_dumps_output_may_be_compressed_or_standard_output(
 ) -> None:
     file = tmp_path / "dump.jsonl.gz"
     for path in (file, Path("-")):
-        with written(path) as target:
+        with open_output(path) as target:
             target.write(b"new")
     assert gzip.decompress(file.read_bytes()) == capfdbinary.readouterr().out == b"new"
     assert list(tmp_path.iterdir()) == [file]

@@ -40,7 +40,7 @@ class End:
 
     def _open(self) -> ZmqTransport:
         transport = open_transport(self._topology, self._me, Metrics(), faults_enabled=True)
-        transport.wake_by(self.alarms.append)
+        transport.set_wake_callback(self.alarms.append)
         return transport
 
     def restart(self) -> None:
@@ -55,7 +55,7 @@ class End:
     def ask(self, operation: str, **fields: object) -> Call:
         """Perform an admin operation as if a client had requested it."""
         call = Call(ClientOrigin(b"nobody", False), 1, f"admin.{operation}", "admin", 1, False)
-        self.transport.obey(NodeRequest(call, dict(fields)))
+        self.transport.handle_fault_request(NodeRequest(call, dict(fields)))
         return call
 
     def turn(self) -> None:
@@ -272,7 +272,7 @@ def test_disabled_fault_injection_uses_plain_ports_and_names_the_setting() -> No
     try:
         assert {PeerPort, GossipPort} <= {type(port) for port in vars(transport).values()}
         call = Call(ClientOrigin(b"nobody", False), 1, "admin.heal", "admin", 1, False)
-        transport.obey(NodeRequest(call))
+        transport.handle_fault_request(NodeRequest(call))
         assert error_code(call) == "unsupported"
         assert call.error is not None
         assert "[faults] enabled = true" in call.error.message

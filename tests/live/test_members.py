@@ -24,7 +24,10 @@ def grown(tmp_path: Path) -> Iterator[LocalCluster]:
         with Client(cluster.addresses) as client:
             client.put_many([(f"k{n}", "v") for n in range(50)], raise_on_error=True)
         told = cluster.command("add", "new", "--timeout", _PATIENCE)
-        assert told == f"new has joined and holds its share of the data; it serves clients at {cluster.node('new').client}\n"
+        assert (
+            told
+            == f"new has joined and holds its share of the data; it serves clients at {cluster.node('new').client}\n"
+        )
         yield cluster
 
 
@@ -36,9 +39,7 @@ def kvbus(cluster: LocalCluster, *arguments: str, code: int = 0) -> str:
 
 def test_decommissioned_node_is_stopped_and_removed_without_data_loss(grown: LocalCluster) -> None:
     assert "replicas would move" in kvbus(grown, "leave", "n1", "--preview")
-    assert kvbus(grown, "leave", "n1", "--timeout", "0", code=1).startswith(
-        "n1 is leaving; its data is still moving"
-    )
+    assert kvbus(grown, "leave", "n1", "--timeout", "0", code=1).startswith("n1 is leaving; its data is still moving")
     assert "n1 has left and was stopped; you can delete its directory" in kvbus(
         grown, "leave", "n1", "--timeout", _PATIENCE
     )

@@ -32,6 +32,6 @@ def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None
             receiver.receive(tick := Tick(monotonic(), 0))
             if tick.frames:
                 sizes.append(len(tick.frames))
-                assert receiver.more_waits or sum(sizes) == 40
+                assert receiver.has_pending_input or sum(sizes) == 40
     assert sum(sizes) == 40
     assert max(sizes) == 3

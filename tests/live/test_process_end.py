@@ -13,7 +13,7 @@ import pytest
 
 from kvbus.local.folder import planned_node
 from kvbus.local.ports import check_ports
-from kvbus.local.process import is_ending, is_node
+from kvbus.local.process import is_exiting, is_node
 from tests.live.ports import free_base_port
 
 # The main thread exits. The other thread holds the port until standard input is closed.
@@ -50,19 +50,19 @@ def leaving(port: int) -> Iterator[subprocess.Popen[str]]:
 
 def test_process_without_its_main_thread_is_ending_until_all_threads_exit(leaving: subprocess.Popen[str]) -> None:
     assert not is_node(leaving.pid, sys.executable)
-    assert is_ending(leaving.pid)
+    assert is_exiting(leaving.pid)
     leaving.kill()
-    while is_ending(leaving.pid):
+    while is_exiting(leaving.pid):
         pass
     # The process is a zombie now.
     assert Path(f"/proc/{leaving.pid}").exists()
     leaving.wait()
-    assert not is_ending(leaving.pid)
+    assert not is_exiting(leaving.pid)
 
 
 def test_running_process_is_not_ending() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
-        assert not is_ending(process.pid)
+        assert not is_exiting(process.pid)
 
 
 def test_wait_for_end_returns_only_when_the_ports_are_free(
@@ -71,5 +71,5 @@ def test_wait_for_end_returns_only_when_the_ports_are_free(
     node = replace(planned_node(tmp_path, 0, port), pid=leaving.pid)
     assert leaving.stdin is not None
     Timer(0.3, leaving.stdin.close).start()
-    assert node.wait_for_end()
+    assert node.wait_for_exit()
     check_ports([node])

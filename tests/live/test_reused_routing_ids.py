@@ -36,7 +36,7 @@ class Port:
         socket.immediate = 1
         if routing_id is not None:
             socket.routing_id = routing_id
-        self._credentials.show(socket)
+        self._credentials.apply_to(socket)
         socket.connect(self._address)
         # The node reads no request during the handshake.
         while not socket.poll(5, zmq.POLLOUT):
@@ -49,7 +49,7 @@ class Port:
         self.requests |= {request.call.id: request.call for request in tick.node_requests}
         self.disconnected -= {request.call.origin.routing_id for request in tick.node_requests}
         self.disconnected |= set(tick.disconnected)
-        if self.transport.more_waits:
+        if self.transport.has_pending_input:
             self.receive()
 
     def run(self, seconds):

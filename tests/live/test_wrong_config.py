@@ -159,7 +159,9 @@ def test_cluster_folder_that_is_a_file_or_dangling_link_is_reported(tmp_path: Pa
     link.symlink_to(tmp_path / "nothing")
     for command in ("up", "status"):
         for path in (file, link):
-            assert complaint("cluster", command, "--dir", str(path)) == f"{path} is not a directory; choose another --dir"
+            assert (
+                complaint("cluster", command, "--dir", str(path)) == f"{path} is not a directory; choose another --dir"
+            )
 
 
 def test_cluster_up_names_the_extra_file_for_its_invalid_settings(tmp_path: Path) -> None:

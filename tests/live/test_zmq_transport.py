@@ -21,7 +21,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
-from kvbus.system.dns import HostNames
+from kvbus.system.dns import Resolver
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
 from tests.live.transports import loopback_topology, open_transport
@@ -109,7 +109,7 @@ def test_malformed_gossip_messages_are_dropped() -> None:
     publisher, rogue, subscriber = context.socket(zmq.PUB), context.socket(zmq.PUB), context.socket(zmq.SUB)
     try:
         rogue_port = rogue.bind_to_random_port("tcp://127.0.0.1")
-        dialer = Dialer(HostNames(), lambda event, fields: None, subscriber, f"tcp://127.0.0.1:{rogue_port}")
+        dialer = Dialer(Resolver(), lambda event, fields: None, subscriber, f"tcp://127.0.0.1:{rogue_port}")
         port = GossipPort(publisher, topic=b"n1")
         port.open(NodeIndex(1), Subscription(subscriber, dialer))
         seen: list[bytes] = []

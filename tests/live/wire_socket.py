@@ -27,7 +27,7 @@ class WireSocket:
             self.socket.setsockopt(option, value)
         if routing_id is not None:
             self.socket.setsockopt(zmq.ROUTING_ID, routing_id)
-        Credentials(None).show(self.socket)
+        Credentials(None).apply_to(self.socket)
         self.socket.connect(address)
         self._ids = count(1)
 

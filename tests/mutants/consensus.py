@@ -8,7 +8,7 @@ from typing import Any
 from kvbus.consensus import quorum
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Leader
-from kvbus.consensus.messages import AppendAnswer, HeartbeatAnswer, Message, Output, VoteAnswer
+from kvbus.consensus.messages import AppendResponse, HeartbeatResponse, Message, Output, VoteResponse
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus_modes.cp.mode import CpMode
 from kvbus_modes.cp.raft import entries, snapshots
@@ -39,7 +39,7 @@ def reads_unconfirmed() -> None:
     """A leader serves reads without confirming that it is still the leader."""
 
     def confirmed_reads(self: Leader) -> list[object]:
-        return self.reads()
+        return self.drain_reads()
 
     replace_method(Leader, "confirmed_reads", confirmed_reads)
 
@@ -62,19 +62,19 @@ def any_term_confirms() -> None:
 
 def any_answer_confirms() -> None:
     """A response to an earlier heartbeat confirms a read that was requested later."""
-    original = Group._take_answer
+    original = Group._handle_response
 
     def take_answer(self: Group, lead: Leader, peer: NodeIndex, message: Any, *given: Any) -> None:
-        if isinstance(message, HeartbeatAnswer):
+        if isinstance(message, HeartbeatResponse):
             message = message._replace(round=lead.round)
         original(self, lead, peer, message, *given)
 
-    replace_method(Group, "_take_answer", take_answer)
+    replace_method(Group, "_handle_response", take_answer)
 
 
 def read_before_own_commit() -> None:
     """A new leader serves reads before it has committed an entry of its own term."""
-    original = Group._tally
+    original = Group._advance_commit_and_reads
 
     def tally(self: Group, out: Output) -> None:
         lead = self.lead
@@ -83,7 +83,7 @@ def read_before_own_commit() -> None:
             self.applied(out)
         original(self, out)
 
-    replace_method(Group, "_tally", tally)
+    replace_method(Group, "_advance_commit_and_reads", tally)
 
 
 def one_copy_is_enough() -> None:
@@ -92,19 +92,19 @@ def one_copy_is_enough() -> None:
     def committed(self: Leader) -> int:
         return self._log.durable if self._log.durable >= self.start else 0
 
-    replace_method(Leader, "committed", committed)
+    replace_method(Leader, "quorum_commit_index", committed)
 
 
 def learners_count() -> None:
     """A learner, which may have lost its state, votes and acknowledges entries like a voter."""
-    original = quorum.reached
+    original = quorum.quorum_value
 
     def reached(values: Any, learners: Any) -> Any:
         return original(values, [False] * len(values))
 
     replace_function(original, reached)
-    is_won_with = quorum.Ballot.is_won_with
-    replace_method(quorum.Ballot, "is_won_with", lambda self, member, _: is_won_with(self, member, False))
+    is_won_with = quorum.VoteTally.add_vote
+    replace_method(quorum.VoteTally, "add_vote", lambda self, member, _: is_won_with(self, member, False))
 
 
 def cas_unchecked() -> None:
@@ -124,7 +124,7 @@ def write_repeated() -> None:
 
     def links_lost(self: Requests, peers: Any, now: float, output: Output, out: Any) -> None:
         for batch, request in list(self._forwarded.items()):
-            if request.peer in peers and request.number in self.open:
+            if request.peer in peers and request.number in self.in_flight:
                 del self._forwarded[batch]
                 self._dispatch(request, now, output, out)
         original(self, peers, now, output, out)
@@ -145,7 +145,7 @@ def forwarded_twice() -> None:
 
 def snapshot_taken_again() -> None:
     """A replica installs a snapshot although its log already extends beyond the snapshot."""
-    replace_function(snapshots._has_all, lambda group, place, index_term: False)
+    replace_function(snapshots._covers_snapshot, lambda group, place, index_term: False)
 
 
 MUTANTS = [
@@ -171,11 +171,11 @@ MUTANTS = [
         test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_form_no_majority_while_the_third_node_is_down",
     ),
     Mutant(
-        "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteAnswer),
+        "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteResponse),
         test=f"{_FAULTS}::test_power_failures_during_elections_give_no_term_two_leaders",
     ),
     Mutant(
-        "raft-entries-not-durable", "entries are acknowledged before they are durable", _send_at_once(AppendAnswer),
+        "raft-entries-not-durable", "entries are acknowledged before they are durable", _send_at_once(AppendResponse),
         test="tests/sim/test_raft.py::test_all_replicas_apply_one_history_under_random_faults",
     ),
     Mutant(

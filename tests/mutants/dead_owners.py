@@ -7,16 +7,16 @@ from collections.abc import Generator
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.coordinator import sloppy_quorum
 from kvbus_modes.ap.repair import anti_entropy_frames
-from kvbus_modes.ap.repair.background import Ask
-from kvbus_modes.ap.repair.hinted_handoff import HandOff
-from kvbus_modes.ap.repair.tombstone_gc import Collection, Prints
+from kvbus_modes.ap.repair.background import PeerRequest
+from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
+from kvbus_modes.ap.repair.tombstone_gc import Fingerprints, TombstoneCollector
 from kvbus_modes.ap.replica.store import Replica
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
 def fallback_says_absent() -> None:
     """A fallback node that never stored a key reports the key as absent."""
-    replace_function(sloppy_quorum.knows_absence, lambda replicas, answered: bool(answered))
+    replace_function(sloppy_quorum.includes_owner, lambda replicas, answered: bool(answered))
     replace_function(sloppy_quorum.unknown_deletes, lambda located, current: [])
 
 
@@ -33,9 +33,9 @@ def changed_copy_removed() -> None:
 
 def handed_to_those_there() -> None:
     """Hinted handoff removes records as soon as the reachable owners have them, even if no owner is reachable."""
-    original = HandOff._hand_over
+    original = HintedHandoff._hand_over
 
-    def hand_over(self: HandOff, head: bytes) -> Generator[Ask | None, bytes, None]:
+    def hand_over(self: HintedHandoff, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
         owners = self._owners[head]
         self._owners[head] = tuple(owner for owner in owners if self._links.reachable() >> owner & 1)
         try:
@@ -43,28 +43,30 @@ def handed_to_those_there() -> None:
         finally:
             self._owners[head] = owners
 
-    replace_method(HandOff, "_hand_over", hand_over)
+    replace_method(HintedHandoff, "_hand_over", hand_over)
 
 
 def owners_asked_only() -> None:
     """Tombstone garbage collection asks only a key's owners, although other nodes may hold an old version."""
-    others = Collection._others
+    others = TombstoneCollector._others
 
-    def reachable(self: Collection) -> list[NodeIndex]:
+    def reachable(self: TombstoneCollector) -> list[NodeIndex]:
         return [peer for peer in others(self) if self._context.links.reachable() >> peer & 1]
 
-    def ask(self: Collection, prints: Prints) -> Generator[Ask | None, bytes, Prints]:
+    def ask(self: TombstoneCollector, prints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
         there = {self._context.me, *reachable(self)}
         prints = {key: asked for key, asked in prints.items() if there.issuperset(self._owners(key))}
         for peer in reachable(self):
             if theirs := {key: asked for key, asked in prints.items() if peer in self._owners(key)}:
-                answer = yield Ask(anti_entropy_frames.COLLECT, 0, anti_entropy_frames.prints_payload(theirs), peer)
+                answer = yield PeerRequest(
+                    anti_entropy_frames.COLLECT, 0, anti_entropy_frames.fingerprints_payload(theirs), peer
+                )
                 refused = {key for key, agrees in zip(theirs, answer, strict=False) if not agrees}
                 prints = {key: asked for key, asked in prints.items() if key not in refused}
         return prints
 
-    replace_method(Collection, "_others", reachable)
-    replace_method(Collection, "_ask", ask)
+    replace_method(TombstoneCollector, "_others", reachable)
+    replace_method(TombstoneCollector, "_ask", ask)
 
 
 _SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/test_tombstone_gc.py::"

@@ -15,7 +15,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.coordinator import write_batch
-from kvbus_modes.ap.repair.tombstone_gc import Collection
+from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 from kvbus_modes.ap.versions import siblings
 from kvbus_modes.ap.versions.context import Context, join_all
 from kvbus_modes.ap.versions.record import assemble, spans
@@ -112,7 +112,7 @@ def promised_before_durable() -> None:
 
 def own_copy_counted_twice() -> None:
     """A write that the coordinator has stored also counts as stored by the next replica."""
-    original = Batch.take_answer
+    original = Batch.mark_answered
 
     def take_answer(self: Batch, node: Any) -> bool:
         taken = original(self, node)
@@ -145,10 +145,10 @@ def recovered_tail_unsynced() -> None:
 def collected_by_timer() -> None:
     """Each node purges tombstones after the grace period without consulting the other nodes."""
 
-    def others(self: Collection) -> list[NodeIndex]:
+    def others(self: TombstoneCollector) -> list[NodeIndex]:
         return []
 
-    replace_method(Collection, "_others", others)
+    replace_method(TombstoneCollector, "_others", others)
 
 
 MUTANTS = [

@@ -16,11 +16,11 @@ def taker_counts_at_once() -> None:
     original = Ownership._refuses
 
     def refuses(self: Ownership, partition: int, epoch: int) -> bool:
-        lacks, self.lacks = self.lacks, dict[int, NodeIndex | None]()
+        lacks, self.pending_takeovers = self.pending_takeovers, dict[int, NodeIndex | None]()
         try:
             return original(self, partition, epoch)
         finally:
-            self.lacks = lacks
+            self.pending_takeovers = lacks
 
     replace_method(Ownership, "_refuses", refuses)
 
@@ -38,15 +38,17 @@ def giver_goes_on_counting() -> None:
 
 def carried_without_vote() -> None:
     """A Raft replica moves to another node without the vote that it cast in its current term."""
-    original = target.Taking._take_entries
+    original = target.TransferTarget._store_entries
 
-    def take_entries(self: target.Taking, number: int, copy: target.Copy, payload: bytes, now: float) -> None:
+    def take_entries(
+        self: target.TransferTarget, number: int, copy: target.IncomingReplica, payload: bytes, now: float
+    ) -> None:
         original(self, number, copy, payload, now)
         if copy.is_final and not copy.is_forgetful:
             log: GroupLog = copy.log
             log.save(log.term, 0)
 
-    replace_method(target.Taking, "_take_entries", take_entries)
+    replace_method(target.TransferTarget, "_store_entries", take_entries)
 
 
 MUTANTS = [

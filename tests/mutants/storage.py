@@ -11,7 +11,7 @@ from kvbus_storage.lsm import compaction, flush
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.manifest import Manifest
-from kvbus_storage.lsm.manifest_format import Edit
+from kvbus_storage.lsm.manifest_format import VersionEdit
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.table.bloom import Filter
@@ -25,7 +25,7 @@ def manifest_edit_dropped() -> None:
     original = Manifest.append
     edits = 0
 
-    def append(self: Manifest, edit: Edit) -> None:
+    def append(self: Manifest, edit: VersionEdit) -> None:
         nonlocal edits
         edits += 1
         if edits % 3:
@@ -85,7 +85,7 @@ def segments_removed_before_the_edit() -> None:
     """A flush removes its log segments before the manifest lists the new tables."""
     original = Catalog.install
 
-    def install(self: Catalog, edit: Edit) -> None:
+    def install(self: Catalog, edit: VersionEdit) -> None:
         for segment in range(self.base, edit.base or 0):
             name = f"log-{segment:08d}"
             if name in self._disk.list():
@@ -110,7 +110,7 @@ def flushed_record_comes_back() -> None:
     """A record moves from a flushed memtable to the row cache even if it has been overwritten since."""
 
     def drain_flushed(self: Memtables, most: int) -> dict[bytes, bytes]:
-        taken = {} if self.flushed is None else self.flushed.take_out(most)
+        taken = {} if self.flushed is None else self.flushed.pop_entries(most)
         if not self.flushed:
             self.flushed = None
         return {key: record for key, record in taken.items() if record is not REMOVED}
@@ -132,7 +132,7 @@ def segment_too_many() -> None:
     """A flush removes the open log segment together with the flushed segments."""
     original = Catalog.install
 
-    def install(self: Catalog, edit: Edit) -> None:
+    def install(self: Catalog, edit: VersionEdit) -> None:
         original(self, edit)
         if edit.base is not None:
             self.obsolete_files.append(f"log-{edit.base:08d}")
@@ -144,7 +144,7 @@ def input_kept() -> None:
     """A compaction's last input, which is in the output level or in the oldest run, stays in use."""
     original = Maintenance._install
 
-    def install(self: Maintenance, edit: Edit) -> None:
+    def install(self: Maintenance, edit: VersionEdit) -> None:
         if edit.base is None:
             edit.removed = edit.removed[:-1]
         original(self, edit)

@@ -20,9 +20,9 @@ from kvbus.core.types import BatchId, Lsn
 from kvbus.ports.disk import ReadFile
 from kvbus.wire import client_replies
 from kvbus.wire.cbor import decode_map, dumps
-from kvbus_modes.ap.coordinator.forwarding import Forwarding
-from kvbus_modes.ap.coordinator.reads import ReadBatch, Reads
-from kvbus_modes.ap.coordinator.scans import Scans
+from kvbus_modes.ap.coordinator.forwarding import Forwarder
+from kvbus_modes.ap.coordinator.reads import ReadBatch, ReadCoordinator
+from kvbus_modes.ap.coordinator.scans import ScanCoordinator
 from kvbus_modes.ap.mode import ApMode
 from kvbus_modes.ap.versions import record as records
 from kvbus_modes.ap.versions import siblings
@@ -202,44 +202,44 @@ def context_cut() -> None:
 
 def forward_answered_early() -> None:
     """A write is acknowledged as soon as it has been forwarded."""
-    original = Forwarding.start
+    original = Forwarder.start
 
-    def start(self: Forwarding, batch_id: BatchId, replicas: Any, columns: Any, now: float, out: Effects) -> None:
+    def start(self: Forwarder, batch_id: BatchId, replicas: Any, columns: Any, now: float, out: Effects) -> None:
         original(self, batch_id, replicas, columns, now, out)
         if self.open.pop(batch_id, None) is not None:
             reply: dict[str, object] = {"ctxs": [None] * len(columns.keys), "errors": []}
             self._answers.relay(columns, reply, 0.0, out)
 
-    replace_method(Forwarding, "start", start)
+    replace_method(Forwarder, "start", start)
 
 
 def deadline_never_fires() -> None:
     """A forwarded request that gets no response never times out."""
-    replace_method(Forwarding, "sweep", lambda self, now, out: None)
+    replace_method(Forwarder, "sweep", lambda self, now, out: None)
 
 
 def hedge_counts_twice() -> None:
     """A slow replica counts towards the quorum as soon as a hedged read is sent to another replica."""
-    original = Reads._ask_next
+    original = ReadCoordinator._query_next
 
-    def ask_next(self: Reads, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def ask_next(self: ReadCoordinator, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         if batch.answers and now > batch.started:
             slow = batch.awaited & ~(1 << self._me)
             batch.awaited &= ~slow
             batch.answered |= slow
         original(self, batch, now, wall_ms, out)
 
-    replace_method(Reads, "_query_next", ask_next)
+    replace_method(ReadCoordinator, "_query_next", ask_next)
 
 
 def page_begins_too_late() -> None:
     """A scan resumes at the last key plus the byte 0xFF, so it skips the longer keys in between."""
-    original = Scans._answer
+    original = ScanCoordinator._send_page
 
-    def answer(self: Scans, batch: Any, resume_at: bytes | None, now: float, out: Effects) -> None:
+    def answer(self: ScanCoordinator, batch: Any, resume_at: bytes | None, now: float, out: Effects) -> None:
         original(self, batch, None if resume_at is None else resume_at[:-1] + b"\xff", now, out)
 
-    replace_method(Scans, "_send_page", answer)
+    replace_method(ScanCoordinator, "_send_page", answer)
 
 
 def torn_tail_accepted() -> None:
@@ -267,8 +267,8 @@ def unknown_write_resent() -> None:
     """A client resends a write if the connection is lost before the reply arrives."""
 
     def lost(self: ClientMachine, address: str, now: float) -> None:
-        self._recognition.lost(address)
-        for request_id in [number for number, request in self._open.items() if request.address == address]:
+        self._handshakes.lost(address)
+        for request_id in [number for number, request in self._in_flight.items() if request.address == address]:
             self._waiting += self._close(request_id).frame.operations
 
     replace_method(ClientMachine, "_lost", lost)
@@ -276,7 +276,7 @@ def unknown_write_resent() -> None:
 
 def lost_connection_said_definite() -> None:
     """A client reports a lost connection as a definite failure of the write."""
-    replace_function(timeouts.unknown, lambda what, cause: Unreachable(what))
+    replace_function(timeouts.unknown_outcome, lambda what, cause: Unreachable(what))
 
 
 def reply_by_order() -> None:
@@ -286,7 +286,7 @@ def reply_by_order() -> None:
     def received(self: ClientMachine, address: str, body: bytes, now: float) -> None:
         reply = decode_map(body)
         if reply["id"] != HELLO_ID:
-            reply["id"] = next((number for number, request in self._open.items() if request.address == address), 0)
+            reply["id"] = next((number for number, request in self._in_flight.items() if request.address == address), 0)
         original(self, address, dumps(reply), now)
 
     replace_method(ClientMachine, "received", received)

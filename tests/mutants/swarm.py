@@ -7,12 +7,12 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from kvbus.core.topology import changes
-from kvbus.core.topology.change_requests import Wish, Wishes
+from kvbus.core.topology.change_requests import ChangeFunction, ChangeRequests
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
 from kvbus.torture.plan import SWARM
 from kvbus_modes.ap.repair import rebalancing
-from kvbus_modes.cp.frames import Asked
+from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change
 from kvbus_modes.cp.requests import counters
 from tests.mutants.planting import Mutant, replace_function, replace_method
@@ -22,7 +22,9 @@ def increment_id_expires() -> None:
     """The id of an increment expires with its counter, so a repeated increment counts again."""
     original = counters.increments
 
-    def increments(asked: Asked, ahead: counters.Ahead, time_ms: int) -> tuple[Change, counters.Numbers]:
+    def increments(
+        asked: GroupRequest, ahead: counters.PendingRecords, time_ms: int
+    ) -> tuple[Change, counters.Numbers]:
         with patch.object(counters, "_BEFORE_ANY_EXPIRY_MS", time_ms):
             return original(asked, ahead, time_ms)
 
@@ -31,9 +33,9 @@ def increment_id_expires() -> None:
 
 def keyspace_checked_too_early() -> None:
     """A node validates a new keyspace when the request arrives, and ignores changes that are decided before it."""
-    original = Wishes.read
+    original = ChangeRequests.parse
 
-    def read(self: Wishes, op: str, fields: Mapping[str, object]) -> Wish:
+    def read(self: ChangeRequests, op: str, fields: Mapping[str, object]) -> ChangeFunction:
         wish = original(self, op, fields)
         if op != "admin.keyspace" or fields["name"] in self._keyspaces:
             return wish
@@ -42,22 +44,22 @@ def keyspace_checked_too_early() -> None:
             others = tuple(each for each in document.keyspaces if each.name != fields["name"])
             with patch.object(self, "_keyspaces", {k: v for k, v in self._keyspaces.items() if k != fields["name"]}):
                 after = wish(replace(document, keyspaces=others))
-            return changes.opened(document, next(each for each in after.keyspaces if each.name == fields["name"]))
+            return changes.set_keyspace(document, next(each for each in after.keyspaces if each.name == fields["name"]))
 
         return add
 
-    replace_method(Wishes, "read", read)
+    replace_method(ChangeRequests, "parse", read)
 
 
 def corrupt_source_is_kept() -> None:
     """An AP target keeps asking a corrupt source for a partition, although other owners have intact replicas."""
-    original = rebalancing.Moving._giver
+    original = rebalancing.Rebalancer._copy_source
 
-    def giver(self: rebalancing.Moving, partition: int) -> NodeIndex | None:
+    def giver(self: rebalancing.Rebalancer, partition: int) -> NodeIndex | None:
         self._progress[partition].corrupt_peers.clear()
         return original(self, partition)
 
-    replace_method(rebalancing.Moving, "_copy_source", giver)
+    replace_method(rebalancing.Rebalancer, "_copy_source", giver)
 
 
 MUTANTS = [

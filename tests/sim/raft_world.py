@@ -8,7 +8,7 @@ from typing import Any
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import HeartbeatAnswer, Message, Outgoing, Output
+from kvbus.consensus.messages import HeartbeatResponse, Message, Outgoing, Output
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ReadOnly
 from kvbus.plugins import engine_plugin
@@ -58,7 +58,7 @@ class RaftWorld:
             self.disks[i], EngineSettings(), worker=NO_WORKER, clock=lambda: self.time.now
         )
         if is_voter:
-            GroupLog(self.engines[i].raft_log, GROUP, 1).admit()
+            GroupLog(self.engines[i].raft_log, GROUP, 1).promote()
         members = [NodeIndex(each) for each in range(len(self.disks))]
         self.groups[i] = self._make(
             GROUP, NodeIndex(i), members, self.engines[i].raft_log, self.time.now,
@@ -165,7 +165,7 @@ class RaftWorld:
                 arrival = self.time.now + self.rng.uniform(0.0001, 0.002)
                 start = self.starts[each.peer]
                 self.time.at(arrival, partial(self._arrive, i, each.peer, each.message, start))
-                if self.doubled and isinstance(each.message, HeartbeatAnswer) and self.rng.random() < self.doubled:
+                if self.doubled and isinstance(each.message, HeartbeatResponse) and self.rng.random() < self.doubled:
                     late = arrival + self.rng.uniform(0, 3)
                     self.time.at(late, partial(self._take, i, each.peer, each.message, start))
         self._held[i] = [each for each in self._held[i] if each.after > durable]

@@ -75,7 +75,7 @@ def get_all(client):
 @pytest.mark.parametrize("names", [["n1"], ["n3"], ["n1", "n2"], ["n2", "n3"]])
 def test_replicas_whose_reads_find_corruption_are_rebuilt(monkeypatch, names, share, needs_snapshot):
     if needs_snapshot:
-        monkeypatch.setattr(log_budget, "_MOST_BYTES", 1000)
+        monkeypatch.setattr(log_budget, "_MAX_BYTES", 1000)
     world = flushed()
     corrupt(world, dict.fromkeys(names, share))
     for name in names:

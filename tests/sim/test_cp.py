@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvbus.consensus.messages import Append
+from kvbus.consensus.messages import AppendEntries
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.errors import CorruptionError
@@ -182,7 +182,7 @@ def test_leader_with_corrupt_data_steps_down_and_stays_up() -> None:
 
 
 def test_follower_with_corrupt_data_stays_within_the_log_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 200_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 200_000)
     world = cluster()
     modes: Any = [node.modes["cp"] for node in world.nodes.values()]
     replicas = [mode._replicas for mode in modes]
@@ -273,7 +273,7 @@ def test_writes_of_one_tick_reach_each_follower_in_one_message() -> None:
 
     def tap(way: tuple[int, int], frames: list[bytes]) -> None:
         found = [unpack_message(frame[HEAD_BYTES:]) for frame in frames if unpack_head(frame).kind == RAFT]
-        appended.extend(len(each.entries) for each in found if isinstance(each, Append) and each.entries)
+        appended.extend(len(each.entries) for each in found if isinstance(each, AppendEntries) and each.entries)
 
     world.network.tap = tap
     # The TTLs differ, so each write is a separate request.

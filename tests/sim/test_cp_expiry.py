@@ -51,7 +51,7 @@ def test_expired_value_does_not_reappear_under_a_leader_with_a_slow_clock(
     reads: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Disable background expiry, so that only a request that finds an expired value removes it.
-    monkeypatch.setattr(Expiry, "look", lambda *_: (0, []))
+    monkeypatch.setattr(Expiry, "poll", lambda *_: (0, []))
     world = cluster()
     keys = [b"%d" % number for number in range(20)]
     with world.client("n1") as client:

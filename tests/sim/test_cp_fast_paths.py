@@ -58,7 +58,7 @@ def test_replica_that_may_be_in_a_later_term_confirms_no_read(doubt: str) -> Non
     if doubt == "term":
         log.save(log.term + 1, away + 1)
     else:
-        log.lose_votes()
+        log.demote()
     assert not world.ask(leader, "get", key=b"k", deadline_ms=300)["ok"]
 
 

@@ -7,7 +7,7 @@ import pytest
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft import log_budget
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
-from kvbus_modes.cp.rebalancing.replica_moves import Moving
+from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
 from tests.sim.rebalancing import (
     VALUES,
     assert_replicas_have,
@@ -114,9 +114,9 @@ def test_a_corrupt_target_copies_the_replica_again(no_rebuild, monkeypatch):
     world = cluster("cp")
     (leader, _, source), target = roles(world)
     with monkeypatch.context() as patch:
-        patch.setattr(Moving, "has_copied", lambda *given: False)
+        patch.setattr(ReplicaMoves, "has_copied", lambda *given: False)
         leave(world, source)
-        wait_for(world, lambda: replicas_of(world, target).moving.taking.has_copied(0))
+        wait_for(world, lambda: replicas_of(world, target).moves.target.has_copied(0))
         corrupt(world, target)
         with world.client(leader) as client:
             for key in list(VALUES)[::4]:
@@ -132,7 +132,7 @@ def test_a_corrupt_leader_lets_another_member_send_the_snapshot(monkeypatch):
     corrupt(world, leader)
     wait_for(world, lambda: replicas_of(world, leader).groups and replicas_of(world, leader).groups[0].lead)
     # The search for expired keys reads a group only once, so it misses corruption that appears later.
-    monkeypatch.setattr(replicas_of(world, leader)._expiry, "look", lambda *given: (0, []))
+    monkeypatch.setattr(replicas_of(world, leader)._expiry, "poll", lambda *given: (0, []))
     replicas_of(world, leader).corrupt._scans.clear()
     world.kill(emptied)
     world.processes[emptied].disk = MemoryDisk()
@@ -143,7 +143,7 @@ def test_a_corrupt_leader_lets_another_member_send_the_snapshot(monkeypatch):
 
 
 def test_a_source_that_is_stuck_as_a_learner_is_replaced_from_the_other_owners(monkeypatch):
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 10_000)
     world = cluster("cp")
     (_, _, source), target = roles(world)
     world.kill(source)

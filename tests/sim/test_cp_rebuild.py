@@ -115,7 +115,7 @@ def test_emptied_node_receives_a_snapshot_and_becomes_a_voter_again() -> None:
 
 
 def test_member_that_is_far_behind_catches_up_under_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 500_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 500_000)
     world = cluster()
     values = {b"%04d" % number: b"v" * 2000 for number in range(1000)}
     write(world, {b"gone": b"1"} | dict(list(values.items())[:100]))

@@ -123,7 +123,7 @@ def test_lost_and_delayed_messages_mark_no_node_down() -> None:
 
 def test_a_member_that_does_not_gossip_is_up_while_there_is_a_link_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(3)
-    monkeypatch.setattr(world.processes["n3"].node.gossip, "spread", lambda topology, linked: [])
+    monkeypatch.setattr(world.processes["n3"].node.gossip, "run_round", lambda topology, linked: [])
     world.timeline.run(20)
     assert all_up(world)
     world.kill("n3")
@@ -169,7 +169,7 @@ def rounds_until_all_know(nodes: int, seed: int) -> float:
     def make_round(i: int) -> None:
         if i in crashed:
             return
-        for topic, frame in machines[i].spread(topology, (1 << nodes) - 1):
+        for topic, frame in machines[i].run_round(topology, (1 << nodes) - 1):
             receiver = machines[topology.index[topic.decode()]]
             time.at(time.now + rng.random() * 0.05, partial(receiver.receive, [frame]))
         time.at(time.now + 1, partial(make_round, i))

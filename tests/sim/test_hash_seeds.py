@@ -17,10 +17,10 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 class TracedWatcher(Watcher):
     """A watcher that adds the order of its events to the trace."""
 
-    def _take(self, told):
-        for change in told.news:
+    def _apply_changes(self, told):
+        for change in told.pending:
             self._world.trace.reply(change.key)
-        super()._take(told)
+        super()._apply_changes(told)
 
 
 def missed_deletes():

@@ -4,7 +4,7 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES
+from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
 HOUR_MS = 3_600_000
@@ -18,7 +18,7 @@ def advance_clocks(cluster, milliseconds):
 
 def receipts(cluster):
     engines = [process.engine for process in cluster.world.processes.values()]
-    return [sum(len(key) > MOST_KEY_BYTES for key, _ in engine.scan(b"", b"\xff" * 8)) for engine in engines]
+    return [sum(len(key) > MAX_USER_KEY_BYTES for key, _ in engine.scan(b"", b"\xff" * 8)) for engine in engines]
 
 
 @pytest.mark.parametrize("later_ms", [0, HOUR_MS - 60_000])

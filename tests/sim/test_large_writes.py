@@ -47,7 +47,7 @@ def test_key_written_twice_in_a_large_tick_counts_once_in_memtable_bytes() -> No
         for number in range(2):
             body = {"id": number, "op": "mput", "keys": keys, "values": [b"%d" % number] * 10, "ctxs": [b""] * 10}
             intake.add(ClientOrigin(b"client", False), dumps(body))
-        intake.hand_over(tick)
+        intake.drain_into(tick)
 
     world.deliver(0, fill)
     world.time.run(0.1)

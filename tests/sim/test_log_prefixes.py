@@ -17,7 +17,7 @@ from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.cp.raft import entries, log_budget
-from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES
+from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.payload import decode_batch, decode_entries, decode_keys, decode_state
 from kvbus_storage.log.reader import read_records
@@ -149,7 +149,7 @@ class Run:
             process = self.world.processes[name]
             mode = process.node.modes["cp"]
             if process is not victim:
-                mode.groups[0].hand_over(victim.index, process.clock.monotonic(), mode._output)
+                mode.groups[0].transfer_leadership(victim.index, process.clock.monotonic(), mode._output)
         return victim.node.modes["cp"].status()["leaders"]
 
     def check(self):
@@ -236,13 +236,13 @@ def stored_kind(key, record):
 def entry_kind(change):
     if not change.keys:
         return "Raft empty entry"
-    if len(change.keys[-1]) > MOST_KEY_BYTES:
+    if len(change.keys[-1]) > MAX_USER_KEY_BYTES:
         return "CP incr with id"
     if change.values[0] is None:
-        return "CP delete" if change.is_blind else "CP expiry"
+        return "CP delete" if change.is_unconditional else "CP expiry"
     if change.expires_at_ms:
         return "CP put with TTL"
-    return "CP put" if change.is_blind else "CP cas"
+    return "CP put" if change.is_unconditional else "CP cas"
 
 
 def state_kinds(state):
@@ -271,5 +271,5 @@ def test_a_single_node_starts_from_every_prefix_of_its_log():
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_cluster_member_starts_from_every_prefix_of_its_log(monkeypatch):
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 1500)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 1500)
     check_every_prefix(cluster, CLUSTER_KINDS)

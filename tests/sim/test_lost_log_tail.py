@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvbus.sim.world import World
-from kvbus_modes.cp.rebalancing.replica_moves import Moving
-from kvbus_modes.cp.rebalancing.target import Taking
+from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
+from kvbus_modes.cp.rebalancing.target import TransferTarget
 from kvbus_storage.log.format import HEADER_BYTES
 from tests.sim.rebalancing import (
     VALUES,
@@ -73,11 +73,11 @@ def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote
     world = cluster("cp", 2, replicas=1)
     (source,), target = roles(world)
     leave(world, source)
-    wait_for(world, lambda: replicas_of(world, target).moving.has_copied(0))
+    wait_for(world, lambda: replicas_of(world, target).moves.has_copied(0))
     with monkeypatch.context() as patch:
-        patch.setattr(Taking, "take", lambda *given: None)
+        patch.setattr(TransferTarget, "handle_response", lambda *given: None)
         write(world, NEWER, source)
-        wait_for(world, lambda: replicas_of(world, source).moving.giving.stopped)
+        wait_for(world, lambda: replicas_of(world, source).moves.source.stopped)
         world.kill(source)
         world.processes[source].disk.stamped = "restored from a backup"
         world.start(source)
@@ -88,7 +88,7 @@ def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote
 
 
 def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_again(monkeypatch):
-    monkeypatch.setattr(Moving, "has_taken", lambda *given: False)
+    monkeypatch.setattr(ReplicaMoves, "has_taken", lambda *given: False)
     world = cluster("cp")
     (*others, source), target = roles(world)
     leave(world, source)

@@ -150,7 +150,7 @@ def test_larger_data_centre_can_be_force_removed() -> None:
 def test_removing_a_data_centre_needs_force_while_the_other_lacks_its_writes(
     monkeypatch: pytest.MonkeyPatch, east: str, west: str, witness: str
 ) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 10_000)
     world = with_a_witness(len(east.split(",")))
     world.partition(f"{west} | {east},{witness}")
     world.timeline.run(5)

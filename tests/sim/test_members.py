@@ -13,7 +13,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_modes.cp.mode import CpMode
 from kvbus_modes.cp.raft import log_budget, snapshots
-from kvbus_modes.cp.rebalancing.target import Copy
+from kvbus_modes.cp.rebalancing.target import IncomingReplica
 
 SPACES = {
     "default": Keyspace(name="default", n=3, r=2, w=2),
@@ -134,7 +134,7 @@ def test_move_resumes_after_its_target_and_source_crash(seed: int) -> None:
     write(world, "n1", b"1")
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
-    givers = [move.giver for move in world.topology.state.moves.values() if move.giver is not None]
+    givers = [move.source for move in world.topology.state.moves.values() if move.source is not None]
     giver = world.name_of(givers[0])
     for name in ("n4", giver):
         world.kill(name)
@@ -169,7 +169,7 @@ def test_move_loses_nothing_if_the_source_is_emptied_during_it() -> None:
     world.timeline.run(20)
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
-    giver = next(world.name_of(move.giver) for move in world.topology.state.moves.values() if move.giver is not None)
+    giver = next(world.name_of(move.source) for move in world.topology.state.moves.values() if move.source is not None)
     world.kill(giver)
     world.processes[giver].disk = MemoryDisk()
     world.start(giver)
@@ -181,7 +181,7 @@ def test_move_loses_nothing_if_the_source_is_emptied_during_it() -> None:
 
 @pytest.mark.parametrize("end", ["taker", "giver"])
 def test_interrupted_snapshot_transfer_to_a_new_owner_restarts(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 10_000)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 3000)
     world = world_of(3, 40)
     write(world, "n1", bytes(1000))
@@ -189,8 +189,8 @@ def test_interrupted_snapshot_transfer_to_a_new_owner_restarts(monkeypatch: pyte
     world.join("n4")
     world.timeline.run(30, until=lambda: "n4" in world.processes and world.processes["n4"].is_up)
 
-    def copies() -> dict[int, Copy]:
-        return cast("CpMode", world.processes["n4"].node.modes["cp"])._replicas.moving.taking.copies
+    def copies() -> dict[int, IncomingReplica]:
+        return cast("CpMode", world.processes["n4"].node.modes["cp"])._replicas.moves.target.transfers
 
     world.timeline.run(30, until=lambda: any(copy.parts > 1 for copy in copies().values()))
     copy = next(copy for copy in copies().values() if copy.parts > 1)

@@ -92,7 +92,7 @@ def test_change_that_bypasses_a_tree_is_found_when_the_tree_reaches_its_maximum_
     repair(world)
     world.time.run(5)
     assert not are_equal(world)
-    world.time.run(merkle_trees.OLD_SECONDS - 20)
+    world.time.run(merkle_trees.MAX_AGE_SECONDS - 20)
     repair(world)
     world.time.run(5)
     assert not are_equal(world)

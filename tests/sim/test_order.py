@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.replies import GetReply
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
@@ -152,8 +152,8 @@ def test_python_client_keeps_order_while_nodes_stop_crash_and_restart(mode: str,
     shell, rng = world.open_shell(*world.names, routing="topology"), Random(seed)
     world.timeline.run(1)
     trouble = {50: world.stop, 120: world.start, 160: world.kill, 240: world.start}
-    victim, terms = rng.choice(world.names), Terms("default", 5000, PLAIN)
-    short_lived = Terms("default", 5000, (("ttl_ms", 600_000),))
+    victim, terms = rng.choice(world.names), RequestParams("default", 5000, NO_OPTIONS)
+    short_lived = RequestParams("default", 5000, (("ttl_ms", 600_000),))
     operations: list[Operation] = []
     for number in range(300):
         if number in trouble:

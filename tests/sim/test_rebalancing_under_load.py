@@ -14,7 +14,7 @@ from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.repair import merkle_trees
 from kvbus_modes.ap.replica import tree_changes
 from kvbus_modes.cp.raft import snapshots
-from kvbus_modes.cp.rebalancing.target import Taking
+from kvbus_modes.cp.rebalancing.target import TransferTarget
 
 
 @pytest.fixture(autouse=True)
@@ -70,14 +70,14 @@ def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     world.settle()
     world.client("n1").put_many({b"%d" % number: bytes(100) for number in range(300)})
     world.timeline.run(1)
-    take, taken = Taking.take, count()
+    take, taken = TransferTarget.handle_response, count()
 
-    def fill_disk(taking: Taking, *given: Any) -> None:
+    def fill_disk(taking: TransferTarget, *given: Any) -> None:
         take(taking, *given)
         if next(taken) == (3 if by_snapshot else 0):
             world.processes["n4"].disk.capacity_bytes = 0
 
-    monkeypatch.setattr(Taking, "take", fill_disk)
+    monkeypatch.setattr(TransferTarget, "handle_response", fill_disk)
     world.join("n4")
     world.timeline.run(5)
     assert world.processes["n4"].is_read_only

@@ -12,7 +12,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
-from kvbus_modes.ap.repair.rebalancing import Moving
+from kvbus_modes.ap.repair.rebalancing import Rebalancer
 from tests.sim.test_members import ask, end_moves
 
 KEYS = [b"k%d" % number for number in range(60)]
@@ -183,11 +183,11 @@ def test_a_node_restored_to_a_time_when_it_owned_nothing_rebuilds_the_partitions
 def test_a_rebuild_waits_for_writes_that_a_rebalancing_source_has_not_handed_over(monkeypatch):
     world = cluster("ap", nodes=4)
     with monkeypatch.context() as patch:
-        patch.setattr(Moving, "_end_if_heard", lambda *_: None)
+        patch.setattr(Rebalancer, "_end_if_heard", lambda *_: None)
         assert ask(world, "n1", "admin.leave", name="n4")["ok"]
         world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
         partition, move = next(iter(world.topology.state.moves.items()))
-        name = world.name_of(next(each for each in world.topology.owners[partition] if each != move.taker))
+        name = world.name_of(next(each for each in world.topology.owners[partition] if each != move.target))
         replace_disk(world, name)
         world.timeline.run(15)
         assert not is_ready(world, name)

@@ -17,7 +17,7 @@ from tests.sim.rebalancing import (
 
 
 def test_a_leader_survives_the_removal_of_the_follower_that_receives_its_snapshot(monkeypatch):
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 10_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 10_000)
     world = cluster("cp", 3)
     leader, _, follower = world.owners("default", b"any")
     world.kill(follower)
@@ -35,7 +35,7 @@ def test_a_source_closes_its_snapshot_when_the_target_is_removed():
     world = cluster("cp")
     (_, _, source), target = roles(world)
     leave(world, source)
-    giving = replicas_of(world, source).moving.giving
+    giving = replicas_of(world, source).moves.source
     wait_for(world, lambda: giving._sending is not None)
     world.kill(target)
     leave(world, target, lost=True)

@@ -7,7 +7,7 @@ import pytest
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus_modes.cp.raft import log_budget, snapshots
-from kvbus_modes.cp.rebalancing.replica_moves import Moving
+from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
 
 BUDGET_BYTES = 50_000
@@ -16,7 +16,7 @@ HOT = dict(list(VALUES.items())[:10])
 
 @pytest.fixture(autouse=True)
 def small_budget(monkeypatch):
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", BUDGET_BYTES)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", BUDGET_BYTES)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4000)
 
 
@@ -61,12 +61,12 @@ def test_a_source_returns_to_its_budget_when_the_target_dies():
 
 
 def test_a_target_that_waits_for_its_takeover_stays_within_the_budget(monkeypatch):
-    monkeypatch.setattr(Moving, "has_copied", lambda *given: False)
+    monkeypatch.setattr(ReplicaMoves, "has_copied", lambda *given: False)
     world = cluster("cp")
     (leader, _, source), target = roles(world)
     leave(world, source)
-    taking = replicas_of(world, target).moving.taking
+    taking = replicas_of(world, target).moves.target
     wait_for(world, lambda: taking.has_copied(0))
     write_until(world, leader, lambda: False, 3)
     world.timeline.run(1)
-    assert taking.copies[0].log.size_bytes <= BUDGET_BYTES
+    assert taking.transfers[0].log.size_bytes <= BUDGET_BYTES

@@ -57,7 +57,7 @@ def test_a_follower_with_an_empty_record_counts_as_identical():
 
 
 def test_a_snapshot_omits_empty_records_which_would_crash_an_older_node(monkeypatch):
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 1000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 1000)
     world = started(3)
     follower = next(name for name in world.names if name != leader(world))
     source = leader(world)

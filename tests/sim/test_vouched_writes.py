@@ -9,8 +9,8 @@ import pytest
 from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, WRITE_HEAD_BYTES, judged_digest, read_write, write_payload
-from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, WRITE_HEAD_BYTES, read_write, write_digest, write_payload
+from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import assemble, encode_one, spans
 from tests.sim.world import World
 
@@ -53,7 +53,7 @@ def world_of_keys(count: int) -> tuple[World, list[bytes], list[bytes]]:
 def test_malformed_record_is_rejected_even_with_a_matching_digest(damaged: bytes, count: int) -> None:
     world, keys, records = world_of_keys(count)
     broken = [*records[:-1], damaged]
-    take(world, 1, write(keys, broken, judged_digest(write_payload(keys, broken), records)))
+    take(world, 1, write(keys, broken, write_digest(write_payload(keys, broken), records)))
     assert dict(world.engines[1].scan(*ALL)) == dict(zip(keys, records, strict=True))
     assert world.nodes[1].metrics.peer_protocol_errors_total == 1
     assert world.ask(1, "get", key=b"0", r=1)["values"] == [b"old"]
@@ -65,9 +65,9 @@ def test_matching_digest_skips_the_merge(count: int) -> None:
     world, keys, records = world_of_keys(count)
     blind = [encode_one(entry(2, 1 + number), b"", 5, None, b"new") for number in range(count)]
     payload = write_payload(keys, blind)
-    take(world, 1, write(keys, blind, judged_digest(payload, records)))
+    take(world, 1, write(keys, blind, write_digest(payload, records)))
     assert [record for _, record in world.engines[1].scan(*ALL)] == blind
-    for digest in (NO_DIGEST, judged_digest(payload, [None] * count), judged_digest(b"", records)):
+    for digest in (NO_DIGEST, write_digest(payload, [None] * count), write_digest(b"", records)):
         take(world, 2, write(keys, blind, digest))
         assert {len(spans(record)) for _, record in world.engines[2].scan(*ALL)} == {2}
 
@@ -83,7 +83,7 @@ def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None
             if way == (0, 1) and unpack_head(frame).kind == WRITE:
                 keys, _ = read_write(frame, WRITE_HEAD_BYTES)
                 present = world.engines[1].multi_get(keys)
-                matched += frame[HEAD_BYTES:WRITE_HEAD_BYTES] == judged_digest(frame[WRITE_HEAD_BYTES:], present)
+                matched += frame[HEAD_BYTES:WRITE_HEAD_BYTES] == write_digest(frame[WRITE_HEAD_BYTES:], present)
 
     world.network.tap = look
     keys = [b"%d" % number for number in range(count)]
@@ -115,7 +115,7 @@ def test_no_flipped_bit_stores_a_malformed_record(count: int) -> None:
         damaged = bytearray(frame)
         damaged[bit // 8] ^= 1 << bit % 8
         world.deliver(2, partial(_arrive, bytes(damaged)))
-        assert all_sound(record for _, record in world.engines[2].scan(*ALL)), bit
+        assert all_valid(record for _, record in world.engines[2].scan(*ALL)), bit
         world.engines[2].apply(list(before), list(before.values()))
 
 
@@ -127,7 +127,7 @@ def test_record_with_more_than_4096_siblings_is_rejected() -> None:
     world, keys, records = world_of_keys(1)
     for count in (4096, 4097):
         long = assemble([encode_one(entry(2, 1 + number), b"", 5, None, b"")[3:] for number in range(count)])
-        take(world, 1, write(keys, [long], judged_digest(write_payload(keys, [long]), records)))
+        take(world, 1, write(keys, [long], write_digest(write_payload(keys, [long]), records)))
     assert len(spans(world.engines[1].multi_get(keys)[0] or b"")) == 4096
     assert world.nodes[1].metrics.peer_protocol_errors_total == 1
 

@@ -9,8 +9,8 @@ from typing import cast
 import pytest
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import client_terms
-from kvbus.client.api.watch import Change, Following, Source, Steps, Told, covers, sources
+from kvbus.client.api.options import default_params
+from kvbus.client.api.watch import Change, NodeWatch, Source, Steps, WatchState, choose_sources, covers
 from kvbus.client.replies import Fields, Outcome
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
@@ -37,7 +37,7 @@ class Watcher:
         self._is_initial = is_initial
         topology = self._topology()
         self._count = len(cast("Sequence[object]", topology["owners"]))
-        self._told = Told(client_terms(keyspace, 1000), prefix, self._count, is_older)
+        self._told = WatchState(default_params(keyspace, 1000), prefix, self._count, is_older)
         self._following: dict[Source, Steps] = {}
         self._shunned: list[str] = []
         self._begun = False
@@ -55,12 +55,12 @@ class Watcher:
         self.is_fresh = False
         if missing := [each for each in range(self._count) if each not in followed]:
             try:
-                found = sources(self._topology(), self.keyspace, missing, self._shunned)
+                found = choose_sources(self._topology(), self.keyspace, missing, self._shunned)
             except ClientError:
                 return
             self._shunned = []
             for source in found:
-                following = Following(
+                following = NodeWatch(
                     self._told, source, Operation, self.cluster.now, tells_first=self._is_initial or self._begun
                 )
                 self._following[source] = following.steps(self.beat_seconds)
@@ -72,8 +72,8 @@ class Watcher:
             except ClientError:
                 del self._following[source]
                 self._shunned.append(source.address)
-        self.changes += self._told.news
-        self._told.news.clear()
+        self.changes += self._told.pending
+        self._told.pending.clear()
         self.is_fresh = self._begun = (
             len({each for source in self._following for each in source.partitions}) == self._count
         )
@@ -267,6 +267,6 @@ def test_watcher_switches_away_from_a_paused_node() -> None:
 def test_moving_replicas_are_watched_only_if_there_is_no_other() -> None:
     nodes = [{"name": f"n{number}", "client": f"tcp://127.0.0.{number}:1", "status": "up"} for number in range(4)]
     topology = {"nodes": nodes, "owners": [[0, 1, 2], [0, 1, 3]], "moving": [[0, 0, 2], [1, None, 0]]}
-    assert [source.member.name for source in sources(topology, "default", [0, 1], [])] == ["n1"]
+    assert [source.member.name for source in choose_sources(topology, "default", [0, 1], [])] == ["n1"]
     topology = {"nodes": nodes, "owners": [[0], [0]], "moving": [[0, 0, 2]]}
-    assert [source.partitions for source in sources(topology, "default", [0, 1], [])] == [(0, 1)]
+    assert [source.partitions for source in choose_sources(topology, "default", [0, 1], [])] == [(0, 1)]

@@ -165,7 +165,7 @@ class World:
     def _take_in(self, i: int, bodies: list[bytes], client: bytes, tick: Tick) -> None:
         for body in bodies:
             self._intakes[i].add(ClientOrigin(client or b"%d" % next(self._clients), False), body)
-        for refused in self._intakes[i].hand_over(tick):
+        for refused in self._intakes[i].drain_into(tick):
             self._answer(refused)
 
     def _commit(self, i: int, start: int, tick: Tick) -> None:

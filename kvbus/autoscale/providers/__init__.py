@@ -28,7 +28,7 @@ class Provider(Protocol):
         """Return the nodes that are running, or should be, but are not yet members."""
         ...
 
-    def leaver(self, view: View, keep: int) -> str:
+    def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the next node to decommission. ``keep`` is the number of nodes that must remain."""
         ...
 
@@ -41,7 +41,7 @@ class Provider(Protocol):
         ...
 
 
-def oldest_newcomer(view: View, keep: int) -> str:
+def oldest_removable_member(view: View, keep: int) -> str:
     """Return the oldest member after the first ``keep``, which stay because clients use them as seed addresses.
 
     With this order, any controller can identify the most recently decommissioned node as the former member with the

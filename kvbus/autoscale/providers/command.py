@@ -15,12 +15,12 @@ from collections.abc import Sequence
 from shutil import which
 from tempfile import TemporaryFile
 
-from kvbus.autoscale.providers import oldest_newcomer
+from kvbus.autoscale.providers import oldest_removable_member
 from kvbus.autoscale.view import View
-from kvbus.config.data_centres import emptiest
+from kvbus.config.data_centres import least_populated_dc
 from kvbus.errors import ConfigError, KvbusError
 
-_MOST_SECONDS = 1800.0
+_TIMEOUT_SECONDS = 1800.0
 
 
 class CommandFailed(KvbusError):
@@ -31,7 +31,7 @@ class CommandProvider:
     """Runs the command lines ``add`` and ``remove``, without a shell."""
 
     def __init__(self, add: str, remove: str) -> None:
-        self._add, self._remove = _words(add), _words(remove)
+        self._add, self._remove = _parse_command(add), _parse_command(remove)
         self._asked = ""
         self._removed = set[str]()
 
@@ -53,9 +53,9 @@ class CommandProvider:
         is_member = any(member.name == self._asked for member in view.members)
         return [self._asked] if self._asked and not is_member else []
 
-    def leaver(self, view: View, keep: int) -> str:
+    def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the oldest member after the first ``keep``."""
-        return oldest_newcomer(view, keep)
+        return oldest_removable_member(view, keep)
 
     def left(self, view: View) -> Sequence[str]:
         """Return the most recently decommissioned node, unless this provider has already removed it.
@@ -73,7 +73,7 @@ class CommandProvider:
         self._removed.add(name)
 
 
-def _words(command: str) -> list[str]:
+def _parse_command(command: str) -> list[str]:
     try:
         words = shlex.split(command)
     except ValueError as error:
@@ -108,7 +108,9 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
         "KVBUS_CONNECT": ",".join(addresses),
     }
     if len(view.dcs) > 1:
-        variables["KVBUS_NODE__DC"] = emptiest((member.dc for member in view.staying if member.name != name), view.dcs)
+        variables["KVBUS_NODE__DC"] = least_populated_dc(
+            (member.dc for member in view.staying if member.name != name), view.dcs
+        )
     # Capture output in a file. A pipe would stay open until its last holder exits, and that holder may be the node that
     # the command has started.
     with TemporaryFile() as output:
@@ -119,11 +121,11 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                timeout=_MOST_SECONDS,
+                timeout=_TIMEOUT_SECONDS,
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
-            raise CommandFailed(f"{command[0]} for {name} did not finish within {_MOST_SECONDS:.0f} s") from error
+            raise CommandFailed(f"{command[0]} for {name} did not finish within {_TIMEOUT_SECONDS:.0f} s") from error
         except OSError as error:
             raise CommandFailed(
                 f"{command[0]} cannot be run: {error.strerror}; a script has to begin with a line such as #!/bin/sh"

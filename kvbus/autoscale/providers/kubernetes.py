@@ -138,7 +138,7 @@ class KubernetesProvider:
         if stopped := self._stopped_members(found, view):
             self._set(found, max(stopped) + 1, {})
         elif name == self._pod(found.replicas):
-            self._set(found, found.replicas + 1, {_ASKED: _asked(name, view)})
+            self._set(found, found.replicas + 1, {_ASKED: _request_record(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
         """Return the pods that never were members, the pod that was requested, and members that have no pod."""
@@ -148,7 +148,7 @@ class KubernetesProvider:
         joining = [name for name in pods if name not in members or _is_awaited(found, name, view)]
         return [*joining, *map(self._pod, self._stopped_members(found, view))]
 
-    def leaver(self, view: View, keep: int) -> str:
+    def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Return the last pod, because Kubernetes removes no other one."""
         return self._pod(self._read().replicas - 1)
 
@@ -238,10 +238,10 @@ def _put(path: str, value: object) -> Mapping[str, object]:
     return {"op": "add", "path": path, "value": value}
 
 
-def _asked(name: str, view: View) -> str:
+def _request_record(name: str, view: View) -> str:
     return f"{name} {sum(member.name == name for member in view.members)}"
 
 
 def _is_awaited(found: _State, name: str, view: View) -> bool:
     """Return whether the pod was requested and has not been a member since."""
-    return found.records.get(_ASKED) == _asked(name, view)
+    return found.records.get(_ASKED) == _request_record(name, view)

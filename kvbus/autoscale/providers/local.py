@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 
-from kvbus.autoscale.providers import oldest_newcomer
+from kvbus.autoscale.providers import oldest_removable_member
 from kvbus.autoscale.view import View
 from kvbus.errors import ConfigError
-from kvbus.local.add_node import begin_another, next_name, stop_for_good
+from kvbus.local.add_node import add_node_nowait, next_name, remove_node
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import start_stopped
 
 
-def claim(place: ClusterFolder) -> int:
+def lock_cluster(place: ClusterFolder) -> int:
     """Lock a cluster directory against other controllers until the returned descriptor closes or the process exits.
 
     Without the lock, each controller would add a node for the same load, and together they would exceed ``max``.
@@ -52,16 +52,16 @@ class LocalProvider:
         if any(node.name == name for node in self._place.nodes()):
             start_stopped(self._place, name)
         else:
-            begin_another(self._place, name)
+            add_node_nowait(self._place, name)
 
     def starting(self, view: View) -> Sequence[str]:
         """Return the nodes in the directory that have never been members."""
         members = {member.name for member in view.members}
         return [node.name for node in self._place.nodes() if node.name not in members]
 
-    def leaver(self, view: View, keep: int) -> str:
+    def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the oldest member after the first ``keep``."""
-        return oldest_newcomer(view, keep)
+        return oldest_removable_member(view, keep)
 
     def left(self, view: View) -> Sequence[str]:
         """Return the nodes in the directory that are no longer members."""
@@ -69,4 +69,4 @@ class LocalProvider:
 
     def remove(self, name: str, view: View) -> None:
         """Stop the node and remove it from ``cluster.json``."""
-        stop_for_good(self._place, name)
+        remove_node(self._place, name)

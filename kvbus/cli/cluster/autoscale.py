@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.connection import addresses, key_for, told_place
+from kvbus.cli.connection import addresses, cluster_location, key_for
 from kvbus.cli.options import ConnectOption, FolderOption
-from kvbus.cli.output import Output, failures_shown, say
+from kvbus.cli.output import Output, report_errors, say
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
@@ -22,47 +22,55 @@ if TYPE_CHECKING:
     from kvbus.autoscale.metrics import AutoscaleMetrics
     from kvbus.autoscale.providers import Provider
     from kvbus.autoscale.settings import AutoscaleSettings
-    from kvbus.autoscale.view import Watch
+    from kvbus.autoscale.view import ClusterMonitor
 
-_WHEN, _WHO = "Scaling policy", "Provider"
-
-
-def _when(name: str, text: str) -> object:
-    return typer.Option(name, help=text, show_default=False, rich_help_panel=_WHEN)
+_POLICY_PANEL, _PROVIDER_PANEL = "Scaling policy", "Provider"
 
 
-def _who(name: str, text: str) -> object:
-    return typer.Option(name, help=text, show_default=False, rich_help_panel=_WHO)
+def _policy_option(name: str, text: str) -> object:
+    return typer.Option(name, help=text, show_default=False, rich_help_panel=_POLICY_PANEL)
+
+
+def _provider_option(name: str, text: str) -> object:
+    return typer.Option(name, help=text, show_default=False, rich_help_panel=_PROVIDER_PANEL)
 
 
 def autoscale(
-    provider: Annotated[str | None, _who("--provider", "How nodes are started: local, command or kubernetes.")] = None,
+    provider: Annotated[
+        str | None, _provider_option("--provider", "How nodes are started: local, command or kubernetes.")
+    ] = None,
     folder: FolderOption = None,
     connect: ConnectOption = None,
-    least: Annotated[int | None, _when("--min", "Minimum number of nodes. \\[default: 3]")] = None,
-    most: Annotated[int | None, _when("--max", "Maximum number of nodes.")] = None,
-    target: Annotated[float | None, _when("--target", "Target load, from 0 to 1. \\[default: 0.6]")] = None,
+    least: Annotated[int | None, _policy_option("--min", "Minimum number of nodes. \\[default: 3]")] = None,
+    most: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
+    target: Annotated[float | None, _policy_option("--target", "Target load, from 0 to 1. \\[default: 0.6]")] = None,
     disk_target: Annotated[
-        float | None, _when("--disk-target", "Maximum disk usage, from 0 to 1. \\[default: 0.7]")
+        float | None, _policy_option("--disk-target", "Maximum disk usage, from 0 to 1. \\[default: 0.7]")
     ] = None,
     out_after: Annotated[
-        str | None, _when("--out-after", "Add a node after the load has been high for this long. \\[default: 2m]")
+        str | None,
+        _policy_option("--out-after", "Add a node after the load has been high for this long. \\[default: 2m]"),
     ] = None,
     in_after: Annotated[
-        str | None, _when("--in-after", "Remove a node after the load has been low for this long. \\[default: 15m]")
+        str | None,
+        _policy_option("--in-after", "Remove a node after the load has been low for this long. \\[default: 15m]"),
     ] = None,
-    pause: Annotated[str | None, _when("--pause", "Cooldown after each change. \\[default: 5m]")] = None,
-    every: Annotated[str | None, _when("--every", "Polling interval. \\[default: 10s]")] = None,
+    pause: Annotated[str | None, _policy_option("--pause", "Cooldown after each change. \\[default: 5m]")] = None,
+    every: Annotated[str | None, _policy_option("--every", "Polling interval. \\[default: 10s]")] = None,
     add_command: Annotated[
-        str | None, _who("--add-command", "Command that starts the node KVBUS_NODE__NAME (provider: command).")
+        str | None,
+        _provider_option("--add-command", "Command that starts the node KVBUS_NODE__NAME (provider: command)."),
     ] = None,
     remove_command: Annotated[
-        str | None, _who("--remove-command", "Command that stops a decommissioned node (provider: command).")
+        str | None,
+        _provider_option("--remove-command", "Command that stops a decommissioned node (provider: command)."),
     ] = None,
     statefulset: Annotated[
-        str | None, _who("--statefulset", "Name of the Kubernetes StatefulSet. \\[default: kvbus]")
+        str | None, _provider_option("--statefulset", "Name of the Kubernetes StatefulSet. \\[default: kvbus]")
     ] = None,
-    namespace: Annotated[str | None, _who("--namespace", "Kubernetes namespace. \\[default: default]")] = None,
+    namespace: Annotated[
+        str | None, _provider_option("--namespace", "Kubernetes namespace. \\[default: default]")
+    ] = None,
     http: Annotated[
         str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve metrics at this address.")
     ] = None,
@@ -85,9 +93,9 @@ def autoscale(
         "every": every, "add_command": add_command, "remove_command": remove_command, "statefulset": statefulset,
         "namespace": namespace, "http": http, "dry_run": dry_run or None,
     }  # fmt: skip
-    with failures_shown(Output.TABLE):
+    with report_errors(Output.TABLE):
         settings = autoscale_settings(read_toml(config) if config else {}, options)
-        place, connect = _place(settings)
+        place, connect = _cluster_location(settings)
         addresses(place, connect)
         provided = _provider(settings, place)
         controller = Controller(
@@ -105,22 +113,26 @@ def autoscale(
             _run(controller, metrics, settings.every, is_dry=settings.dry_run)
 
 
-def _place(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
+def _cluster_location(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
     """Return the cluster's directory or its addresses. The other element of the pair is None."""
-    folder, connect = told_place(Path(settings.dir) if settings.dir else None, settings.connect)
+    folder, connect = cluster_location(Path(settings.dir) if settings.dir else None, settings.connect)
     return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
 
 
-def cluster_watch(place: Path | None, connect: str | None) -> Watch:
+def cluster_watch(place: Path | None, connect: str | None) -> ClusterMonitor:
     """Return a poller for a local cluster or for the nodes at the given addresses.
 
     For a local cluster, the poller verifies each node's identity, because another process may have taken its port.
     """
-    from kvbus.autoscale.view import Watch
+    from kvbus.autoscale.view import ClusterMonitor
 
     where = partial(addresses, place, connect)
     key = key_for(place, connect)
-    return Watch(where, key=key) if place is None else Watch(where, ClusterFolder(place).member_ids, key=key)
+    return (
+        ClusterMonitor(where, key=key)
+        if place is None
+        else ClusterMonitor(where, ClusterFolder(place).member_ids, key=key)
+    )
 
 
 def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
@@ -132,13 +144,13 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
         from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect, core_api
 
         return KubernetesProvider(settings.statefulset, settings.namespace, connect(), core_api())
-    from kvbus.autoscale.providers.local import LocalProvider, claim
+    from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
 
     if place is None:
         raise ConfigError("provider local needs the cluster's directory; give --dir")
     ClusterFolder(place).nodes()
     if not settings.dry_run:
-        claim(ClusterFolder(place))
+        lock_cluster(ClusterFolder(place))
     return LocalProvider(ClusterFolder(place))
 
 
@@ -147,8 +159,8 @@ def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_
     told: tuple[int, str] | None = None
     words = {1: "would add a node", 0: "no change", -1: "would remove a node"}
     while True:
-        decision = controller.turn()
-        metrics.note(controller.cluster_name, decision, controller.last)
+        decision = controller.reconcile()
+        metrics.record(controller.cluster_name, decision, controller.last)
         if (decision.step, decision.cause) != told and (is_dry or not decision.step):
             write_line(f"{words[decision.step]} ({decision.cause}): {decision.reason}")
         told = (decision.step, decision.cause)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from kvbus.cli.output import Output, failures_shown, say
+from kvbus.cli.output import Output, report_errors, say
 from kvbus.core.authorization import ROLES
 from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
@@ -42,7 +42,7 @@ def keygen(
     drop_old: DropOption = False,
 ) -> None:
     """Create or rotate the credentials of a secured cluster or of one of its clients."""
-    with failures_shown(Output.TABLE):
+    with report_errors(Output.TABLE):
         if role is not None and role not in ROLES:
             raise typer.BadParameter(f"there is no role {role!r}; choose one of {', '.join(ROLES)}")
         if replace and drop_old:

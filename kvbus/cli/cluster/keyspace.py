@@ -10,7 +10,7 @@ import typer
 
 from kvbus.cli.connection import connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import Output, failures_shown, print_json, say
+from kvbus.cli.output import Output, print_json, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import BadRequest
 
@@ -48,7 +48,7 @@ def add(
     All nodes serve the keyspace immediately. Nodes that join later also serve it.
     """
     given = {"mode": mode, "r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    _order(name, given, folder, connect, output, is_new=True)
+    _request_change(name, given, folder, connect, output, is_new=True)
 
 
 @app.command("set")
@@ -67,17 +67,17 @@ def change(
     Settings that you omit keep their current values.
     """
     given = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    _order(name, given, folder, connect, output, is_new=False)
+    _request_change(name, given, folder, connect, output, is_new=False)
 
 
 def _quorum(given: str | None) -> int | str | None:
     return int(given) if given is not None and given.isdecimal() else given
 
 
-def _order(
+def _request_change(
     name: str, given: Mapping[str, object], folder: Path | None, connect: str | None, output: Output, *, is_new: bool
 ) -> None:
-    with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         keyspaces = link.hello["keyspaces"]
         is_there = isinstance(keyspaces, dict) and name in keyspaces
         if is_new and is_there:

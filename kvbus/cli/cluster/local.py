@@ -12,13 +12,13 @@ from typing import Annotated
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, complain, failures_shown, print_json, say, table, waiting
+from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
-from kvbus.local.folder import PORTS_A_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
+from kvbus.local.folder import PORTS_PER_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
 from kvbus.local.membership import departed, newest_document
-from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, free_base_port, reaches_outgoing
+from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, ephemeral_overlap, free_base_port
 from kvbus.system.shell_quoting import own_command, shell_word
 
 app = typer.Typer(help="Run a cluster of nodes on this machine.", no_args_is_help=True)
@@ -65,19 +65,19 @@ def up(
     If the directory contains a stopped cluster, this command restarts it. The cluster keeps its data, and it keeps
     every setting that you do not override with an option.
     """
-    from kvbus.local.config_files import settled
+    from kvbus.local.config_files import relocated_nodes
 
-    with failures_shown(output):
+    with report_errors(output):
         if mode not in (None, "ap", "cp"):
             raise typer.BadParameter(f"there is no mode {mode!r}; choose ap or cp", param_hint="--mode")
         place = ClusterFolder(folder)
-        with place.changing():
-            before = settled(place) if place.exists() else []
+        with place.locked():
+            before = relocated_nodes(place) if place.exists() else []
             sites = None if dcs is None else _sites(place, dcs, nodes)
             count = nodes if sites is None else len(sites.dcs)
             kept = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
-            chosen = _prepared(place, count, mode, base_port, config, secure=secure, sites=sites)
-            with _as_before_on_failure(place, before, kept):
+            chosen = _prepare_nodes(place, count, mode, base_port, config, secure=secure, sites=sites)
+            with _rollback_on_failure(place, before, kept):
                 _launch(place, chosen)
         if output is Output.JSON:
             _print_nodes(place.nodes(), output)
@@ -89,7 +89,7 @@ def up(
 
 
 @contextmanager
-def _as_before_on_failure(
+def _rollback_on_failure(
     place: ClusterFolder, before: Sequence[LocalNode], kept: Mapping[Path, bytes]
 ) -> Generator[None]:
     """Restore the previous ports and settings if the nodes fail to start with the new ones."""
@@ -119,9 +119,9 @@ def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
 
     Each PID is recorded as soon as its process exists.
     """
-    from kvbus.local.launch import Started, start, wait_until_ready
+    from kvbus.local.launch import StartedNode, start, wait_until_ready
 
-    launched: list[Started] = []
+    launched: list[StartedNode] = []
     try:
         for node in nodes:
             launched.append(start(node))
@@ -137,7 +137,7 @@ def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
         raise
 
 
-def _prepared(
+def _prepare_nodes(
     place: ClusterFolder,
     nodes: int | None,
     mode: str | None,
@@ -170,7 +170,7 @@ def _prepared(
             f"nodes have joined or left the cluster in {place.folder}, so its addresses are fixed; omit --base-port"
         )
     for node in before:
-        node.wait_for_end()
+        node.wait_for_exit()
     stopped = [replace(node, pid=None) for node in before]
     if stopped and mode is None and base_port is None and config is None and not secure:
         check_ports(stopped)
@@ -181,7 +181,7 @@ def _prepared(
         planned = [planned_node(place.folder, number, base_port or DEFAULT_BASE_PORT) for number in range(count)]
     check_ports(planned)
     if base_port is not None:
-        _warn_of_outgoing(range(base_port, base_port + PORTS_A_NODE * len(planned)))
+        _warn_of_ephemeral_ports(range(base_port, base_port + PORTS_PER_NODE * len(planned)))
     write_configs(planned, mode=mode, extra=config, environ=os.environ, secure=secure, sites=sites)
     return planned
 
@@ -200,15 +200,17 @@ def _members(nodes: list[LocalNode], document: Document | None) -> list[LocalNod
     """Return the nodes that are still members, and print a notice for each node that has left."""
     gone = departed(nodes, document)
     for node in gone:
-        complain(f"{node.name} has left the cluster and is not started; you can delete its directory: {node.folder}")
+        print_stderr(
+            f"{node.name} has left the cluster and is not started; you can delete its directory: {node.folder}"
+        )
     return [node for node in nodes if node not in gone]
 
 
-def _warn_of_outgoing(ports: range) -> None:
-    taken = reaches_outgoing(ports)
+def _warn_of_ephemeral_ports(ports: range) -> None:
+    taken = ephemeral_overlap(ports)
     if taken is not None:
-        free = free_base_port(len(ports) // PORTS_A_NODE)
-        complain(
+        free = free_base_port(len(ports) // PORTS_PER_NODE)
+        print_stderr(
             f"ports {taken[0]} to {taken[-1]} are this system's ephemeral ports, so a node may find its port "
             f"in use when it restarts; --base-port {free} is free"
         )
@@ -221,7 +223,7 @@ def _base_port(first: LocalNode) -> int:
 @app.command()
 def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Stop all nodes gracefully and keep their data."""
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         running = [node for node in place.nodes() if node.is_running()]
         for node in running:
@@ -229,10 +231,10 @@ def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
         with waiting("stopping") as progress:
             for number, node in enumerate(running):
                 progress(number, len(running))
-                if not node.wait_for_end():
+                if not node.wait_for_exit():
                     node.kill()
-                    complain(f"{node.name} did not stop within {STOP_SECONDS:.0f} s and was killed")
-        place.note_stopped(*(node.name for node in place.nodes()))
+                    print_stderr(f"{node.name} did not stop within {STOP_SECONDS:.0f} s and was killed")
+        place.mark_stopped(*(node.name for node in place.nodes()))
         if output is Output.JSON:
             _print_nodes(place.nodes(), output)
         else:
@@ -242,7 +244,7 @@ def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 @app.command()
 def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Show the state of each node's process."""
-    with failures_shown(output):
+    with report_errors(output):
         _print_nodes(ClusterFolder(folder).nodes(), output)
 
 
@@ -252,14 +254,14 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
     from kvbus.local.launch import readiness, start_stopped, wait_until_ready
     from kvbus.local.membership import departed, newest_document
 
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         started = start_stopped(place, name)
         node = place.node(name)
         if started is None:
             resume = f"kvbus resume {name} --dir {shell_word(folder)}"
             fix = f", but paused; resume it with: {resume}" if node.is_paused() else ""
-            after(place, name, f"{name} is already running{fix}", output)
+            print_node_result(place, name, f"{name} is already running{fix}", output)
             return
         try:
             nodes = place.nodes()
@@ -272,51 +274,51 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
         except BaseException:
             started.process.kill()
             started.process.wait()
-            place.note_stopped(name)
+            place.mark_stopped(name)
             raise
         more = f"; did not wait for its links because of injected faults ({'; '.join(faults)})" if faults else ""
         lacks_data = readiness(node.http).get("lacks_data")
         state = "is rebuilding its data and serving clients" if lacks_data else "is ready"
-        after(place, name, f"{name} {state} at {node.client}{more}", output)
+        print_node_result(place, name, f"{name} {state} at {node.client}{more}", output)
 
 
 @app.command()
 def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Stop one node gracefully (SIGTERM)."""
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         node = place.node(name)
         told = f"{name} was not running"
         if node.is_running():
             told = f"stopped {name}" if node.stop() else f"{name} did not stop in time and was killed"
-        place.note_stopped(name)
-        after(place, name, told, output)
+        place.mark_stopped(name)
+        print_node_result(place, name, told, output)
 
 
 @app.command()
 def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Kill one node to simulate a crash (SIGKILL)."""
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         node = place.node(name)
         told = f"{name} was not running"
         if node.is_running():
             node.kill()
             told = f"killed {name}"
-        place.note_stopped(name)
-        after(place, name, told, output)
+        place.mark_stopped(name)
+        print_node_result(place, name, told, output)
 
 
 def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
     from kvbus.cli.connection import Target, key_for
-    from kvbus.cli.faults.fault_requests import described, tell
+    from kvbus.cli.faults.fault_requests import broadcast, describe_faults
 
     key = key_for(folder, None)
-    answers = tell({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
-    return described([rule for answer in answers for rule in answer.rules])
+    answers = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
+    return describe_faults([rule for answer in answers for rule in answer.rules])
 
 
-def after(place: ClusterFolder, name: str, told: str, output: Output) -> None:
+def print_node_result(place: ClusterFolder, name: str, told: str, output: Output) -> None:
     """Print the result of a command on one node, either as the message ``told`` or as the node's JSON entry."""
     if output is Output.JSON:
         _print_nodes([place.node(name)], output)

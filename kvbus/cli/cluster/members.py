@@ -15,10 +15,10 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.cluster.local import FolderOption as LocalFolderOption
-from kvbus.cli.cluster.local import after
-from kvbus.cli.connection import Connection, connected, moving_replicas, told_place
+from kvbus.cli.cluster.local import print_node_result
+from kvbus.cli.connection import Connection, cluster_location, connected, moving_replicas
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, complain, failures_shown, print_json, say, waiting
+from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.cli.status.ring import move_lines, moves
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
@@ -27,7 +27,7 @@ from kvbus.local.folder import ClusterFolder, LocalNode
 _POLL_SECONDS = 0.5
 _DEADLINE_MS = 15_000
 _SEE = "kvbus ring shows the progress"
-_FOR_GOOD = "; stop it permanently and delete its data directory"
+_STOP_ADVICE = "; stop it permanently and delete its data directory"
 
 TimeoutOption = Annotated[
     float, typer.Option("--timeout", min=0.0, help="Seconds to wait for rebalancing, which continues after a timeout.")
@@ -51,17 +51,17 @@ def add(
 
     The cluster rebalances so that the new node holds its share of the data.
     """
-    from kvbus.local.add_node import start_another
+    from kvbus.local.add_node import add_node_and_wait
 
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
-        node = start_another(place, name)
-        with _going_on(f"{node.name} has joined, and rebalancing continues"):
-            moved = _wait_for_data(folder, None, timeout)
+        node = add_node_and_wait(place, name)
+        with _report_on_interrupt(f"{node.name} has joined, and rebalancing continues"):
+            moved = _wait_for_rebalancing(folder, None, timeout)
         told = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
         if not moved:
             told = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
-        after(place, node.name, told, output)
+        print_node_result(place, node.name, told, output)
 
 
 def leave(
@@ -88,26 +88,30 @@ def leave(
     """
     name = name.replace(" ", "")
     fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
-    with failures_shown(output):
+    with report_errors(output):
         if not lost and (force or "," in name):
             raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
         # A user who interrupted the wait may repeat the command after rebalancing has finished.
         if _has_left(folder, connect, name):
             if preview:
                 raise ConfigError(f"{name} has already left")
-        elif not _order(folder, connect, "leave", fields, preview, output):
+        elif not _request_change(folder, connect, "leave", fields, preview, output):
             return
-        elif away := ",".join(each for each in _away(folder, connect) if not lost or each not in name.split(",")):
-            complain(f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {away} --lost")
-        with _going_on(f"decommissioning of {name} continues"):
-            moved = _wait_for_data(folder, connect, timeout, leaving=name)
+        elif away := ",".join(
+            each for each in _unavailable_members(folder, connect) if not lost or each not in name.split(",")
+        ):
+            print_stderr(
+                f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {away} --lost"
+            )
+        with _report_on_interrupt(f"decommissioning of {name} continues"):
+            moved = _wait_for_rebalancing(folder, connect, timeout, leaving=name)
         is_gone = moved or _has_left(folder, connect, name)
-        local = [_removed_here(folder, connect, each) for each in name.split(",")] if is_gone else []
+        local = [_remove_local_node(folder, connect, each) for each in name.split(",")] if is_gone else []
         if output is Output.JSON:
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
             for each, node in zip(name.split(","), local, strict=True):
-                end = f" and was stopped; you can delete its directory: {node.folder}" if node else _FOR_GOOD
+                end = f" and was stopped; you can delete its directory: {node.folder}" if node else _STOP_ADVICE
                 say(f"{each} has left{end}")
             if not moved:
                 say(f"the other nodes are still rebuilding its replicas; {_SEE}")
@@ -129,11 +133,11 @@ def weight(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Set a node's weight, which determines its share of the data."""
-    with failures_shown(output):
-        if not _order(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
+    with report_errors(output):
+        if not _request_change(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
             return
-        with _going_on(f"{name} has weight {share:g}, and rebalancing continues"):
-            moved = _wait_for_data(folder, connect, timeout)
+        with _report_on_interrupt(f"{name} has weight {share:g}, and rebalancing continues"):
+            moved = _wait_for_rebalancing(folder, connect, timeout)
         if output is Output.JSON:
             print_json({"name": name, "weight": share, "done": moved})
         else:
@@ -145,22 +149,22 @@ def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
         return set(name.split(",")) <= {node.name for node in link.nodes} - {node.name for node in link.members}
 
 
-def _away(folder: Path | None, connect: str | None) -> list[str]:
+def _unavailable_members(folder: Path | None, connect: str | None) -> list[str]:
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
         return [node.name for node in link.members if node.status != "up" and not node.is_witness]
 
 
 @contextmanager
-def _going_on(what: str) -> Generator[None]:
+def _report_on_interrupt(what: str) -> Generator[None]:
     """On Ctrl-C, report that rebalancing continues and exit."""
     try:
         yield
     except KeyboardInterrupt:
-        complain(f"{what}; {_SEE}")
+        print_stderr(f"{what}; {_SEE}")
         raise typer.Exit(EXIT_INTERRUPTED) from None
 
 
-def _order(
+def _request_change(
     folder: Path | None,
     connect: str | None,
     operation: str,
@@ -189,7 +193,7 @@ def _print_preview(link: Connection, reply: Mapping[str, object], output: Output
         say(line)
 
 
-def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
+def _wait_for_rebalancing(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
     """Wait until rebalancing has finished and ``leaving`` is no longer a member. Return False on timeout."""
     give_up = monotonic() + timeout
     most, leaving_at = 0, inf
@@ -203,7 +207,7 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
             except ClientError as error:
                 # The contacted node may be the one that is being decommissioned.
                 if monotonic() > give_up:
-                    complain(str(error))
+                    print_stderr(str(error))
                     return False
             else:
                 most = max(most, left)
@@ -221,14 +225,14 @@ def _wait_for_data(folder: Path | None, connect: str | None, timeout: float, lea
             sleep(_POLL_SECONDS)
 
 
-def _removed_here(folder: Path | None, connect: str | None, name: str) -> LocalNode | None:
+def _remove_local_node(folder: Path | None, connect: str | None, name: str) -> LocalNode | None:
     """Stop a decommissioned local node and remove it from the node list. Return None if it is not local."""
-    from kvbus.local.add_node import stop_for_good
+    from kvbus.local.add_node import remove_node
 
-    folder, connect = told_place(folder, connect)
+    folder, connect = cluster_location(folder, connect)
     if folder is None or connect is not None:
         return None
     place = ClusterFolder(folder)
     if name not in [node.name for node in place.nodes()]:
         return None
-    return stop_for_good(place, name)
+    return remove_node(place, name)

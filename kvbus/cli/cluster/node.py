@@ -11,7 +11,7 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, complain, failures_shown, print_json, say
+from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
 
 ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML configuration file.", show_default=False)]
 
@@ -27,10 +27,10 @@ def node(config: ConfigOption) -> None:
         signal.signal(number, lambda number, frame: os._exit(0))
     from kvbus.config.loader import load_config
     from kvbus.local.process import LOG_VARIABLE
-    from kvbus.system.child_process import import_nothing_from_here
+    from kvbus.system.child_process import exclude_cwd_from_child_imports
 
-    import_nothing_from_here()
-    with failures_shown(Output.TABLE):
+    exclude_cwd_from_child_imports()
+    with report_errors(Output.TABLE):
         settings = load_config(config, os.environ)
         from kvbus.runtime.server import run_node
 
@@ -45,7 +45,7 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
     from kvbus.local.toml_writer import toml_text
     from kvbus.security.key_files import client_grants, cluster_keys
 
-    with failures_shown(output):
+    with report_errors(output):
         settings = load_config(config, os.environ)
         if settings.keys:
             cluster_keys(Path(settings.keys))
@@ -57,4 +57,4 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
             say(f"# {config} is valid. These are its settings, including the defaults:\n")
             say(toml_text(effective).rstrip())
     for warning in config_warnings(settings):
-        complain(f"kvbus: {warning}")
+        print_stderr(f"kvbus: {warning}")

@@ -18,7 +18,7 @@ _MERGES = {
 }
 
 _BLOOMS = {"no": "definitely absent", "maybe": "possibly present"}
-_UNTOLD = "not reported by the node's engine"
+_NOT_REPORTED = "not reported by the node's engine"
 
 
 def draw(explain: Mapping[str, object]) -> None:
@@ -41,7 +41,7 @@ def explain_lines(explain: Mapping[str, object]) -> list[str]:
             ],
         ),
         ("coordinator", [str(explain["coordinator"])]),
-        ("replicas", [_demand(explain), *(f"{replica['node']}  {replica['state']}" for replica in replicas)]),
+        ("replicas", [_quorum_text(explain), *(f"{replica['node']}  {replica['state']}" for replica in replicas)]),
         ("memtable", [f"{replica['node']}  {_found(replica)}" for replica in answered] or ["no replica answered"]),
         ("bloom", _lines(answered, _blooms)),
         ("sstables", _lines(answered, _tables)),
@@ -60,18 +60,18 @@ def _ring_bar(position: float) -> str:
     return f"├{'─' * place}●{'─' * (_BAR - 1 - place)}┤"
 
 
-def _demand(explain: Mapping[str, object]) -> str:
+def _quorum_text(explain: Mapping[str, object]) -> str:
     word = "strict quorum set by the request" if explain["demanded"] else "the keyspace's setting"
     return f"R = {explain['required']}, {word}"
 
 
-def _is_told(replica: Mapping[str, object]) -> bool:
+def _is_reported(replica: Mapping[str, object]) -> bool:
     return replica.get("memtable") != "unknown"
 
 
 def _found(replica: Mapping[str, object]) -> str:
-    if not _is_told(replica):
-        return _UNTOLD
+    if not _is_reported(replica):
+        return _NOT_REPORTED
     return f"hit, {_siblings(replica['siblings'])}" if replica.get("memtable") == "hit" else "miss"
 
 
@@ -88,8 +88,8 @@ def _lines(
 
 
 def _blooms(replica: Mapping[str, object]) -> list[str]:
-    if not _is_told(replica):
-        return [_UNTOLD]
+    if not _is_reported(replica):
+        return [_NOT_REPORTED]
     blooms = cast("Sequence[tuple[str, str]]", replica.get("blooms", ()))
     if not blooms:
         return ["not checked: found in the memtable" if replica.get("memtable") == "hit" else "no table covers the key"]
@@ -97,8 +97,8 @@ def _blooms(replica: Mapping[str, object]) -> list[str]:
 
 
 def _tables(replica: Mapping[str, object]) -> list[str]:
-    if not _is_told(replica):
-        return [_UNTOLD]
+    if not _is_reported(replica):
+        return [_NOT_REPORTED]
     tables = cast("Sequence[Mapping[str, object]]", replica.get("sstables", ()))
     return [
         f"{table['table']}, level {table['level']}, block {table['block']}, "

@@ -34,12 +34,12 @@ from kvbus.cli.output import (
     EXIT_ERROR,
     EXIT_NOT_FOUND,
     Output,
-    complain,
-    failures_shown,
+    bytes_for_json,
     print_json,
+    print_stderr,
     readable,
+    report_errors,
     say,
-    shown,
     table,
 )
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from kvbus.client import GetReply, PutReply
     from kvbus.client.api.options import WriteOptions
 
-_TOGETHER = 1000
+_DELETE_BATCH_KEYS = 1000
 """The number of keys per batch in ``delete --prefix``."""
 
 ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")]
@@ -78,7 +78,7 @@ def put(
     """
     context = _context(ctx)
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         reply = link.client.put(
             _bytes(key), data, ctx=context, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
         )
@@ -110,11 +110,11 @@ def delete(
             raise typer.BadParameter("cannot be combined with --ctx, --receipt or --debug", param_hint="--prefix")
         _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         reply = link.client.delete(
             _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
         )
-        is_kept = context == b"" and not link.newest_counts()
+        is_kept = context == b"" and not link.is_last_write_wins()
         done = "deleted nothing (the ctx is empty) from" if is_kept else "deleted"
         _print_write(link, done, key, reply, debug, output)
 
@@ -123,10 +123,12 @@ def _delete_all(
     prefix: str, folder: Path | None, connect: str | None, ks: str, options: WriteOptions, output: Output
 ) -> None:
     count = 0
-    with failures_shown(output), connected(folder, connect, ks, "topology") as link:
+    with report_errors(output), connected(folder, connect, ks, "topology") as link:
         keys = [entry.key for entry in link.client.scan(_bytes(prefix))]
-        for start in range(0, len(keys), _TOGETHER):
-            count += len(link.client.delete_many(keys[start : start + _TOGETHER], raise_on_error=True, **options))
+        for start in range(0, len(keys), _DELETE_BATCH_KEYS):
+            count += len(
+                link.client.delete_many(keys[start : start + _DELETE_BATCH_KEYS], raise_on_error=True, **options)
+            )
         if output is Output.JSON:
             print_json({"deleted": count})
         else:
@@ -157,7 +159,7 @@ def get(
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
-    with failures_shown(output or Output.TABLE), connected(folder, connect, ks) as link:
+    with report_errors(output or Output.TABLE), connected(folder, connect, ks) as link:
         reply = link.client.get(
             _bytes(key),
             r=r,
@@ -197,7 +199,7 @@ def cas(
     This command requires a CP keyspace. The put and get commands show a key's revision.
     """
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         if link.mode() == "ap":
             raise Unsupported(
                 f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
@@ -224,7 +226,7 @@ def incr(
 
     This command requires a CP keyspace.
     """
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
     if output is Output.JSON:
         print_json({"key": key, "number": number})
@@ -245,14 +247,14 @@ def touch(
 
     The get command shows the remaining TTL.
     """
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         is_there = link.client.touch(_bytes(key), ttl_ms, deadline_ms=deadline_ms)
         if output is Output.JSON:
-            print_json({"key": shown(_bytes(key)), "touched": is_there})
+            print_json({"key": bytes_for_json(_bytes(key)), "touched": is_there})
         elif is_there:
             say(f"{readable(_bytes(key))} expires in {ttl_ms / 1000:,.1f} s")
         else:
-            _complain_of_absence(link, key)
+            _print_not_found(link, key)
         if not is_there:
             raise typer.Exit(EXIT_NOT_FOUND)
 
@@ -293,8 +295,8 @@ def _version(link: Connection, reply: PutReply | GetReply, debug: bool) -> dict[
 
 def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
     found: dict[str, object] = {
-        "key": shown(_bytes(key)),
-        "values": [shown(value) for value in reply.values],
+        "key": bytes_for_json(_bytes(key)),
+        "values": [bytes_for_json(value) for value in reply.values],
         **_version(link, reply, debug),
     }
     if any(life is not None for life in reply.ttls_ms):
@@ -306,11 +308,11 @@ def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[s
 
 def _print_write(link: Connection, done: str, key: str, reply: PutReply, debug: bool, output: Output) -> None:
     if output is Output.JSON:
-        print_json({"key": shown(_bytes(key)), **_version(link, reply, debug)})
+        print_json({"key": bytes_for_json(_bytes(key)), **_version(link, reply, debug)})
         return
     version = f"clock {clock_text(link.clock(reply.ctx))}" if reply.rev is None else f"rev {reply.rev}"
     say(f"{done} {readable(_bytes(key))}   {version}")
-    _print_worth(link, reply, debug, "stored it")
+    _print_reply_details(link, reply, debug, "stored it")
 
 
 def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str | None, ks: str) -> str:
@@ -327,23 +329,23 @@ def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str
     """Write only the value's bytes to standard output. All messages go to standard error."""
     if len(reply.values) > 1:
         siblings = f"{len(reply.values)} siblings, which -o json shows"
-        complain(f"kvbus: {readable(_bytes(key))} has {siblings}; to resolve them, run: {resolving_put}")
+        print_stderr(f"kvbus: {readable(_bytes(key))} has {siblings}; to resolve them, run: {resolving_put}")
         raise typer.Exit(EXIT_ERROR)
     if reply.values:
         typer.echo(reply.values[0], nl=False)
     else:
-        _complain_of_absence(link, key)
-    _print_worth(link, reply, False, "answered")
+        _print_not_found(link, key)
+    _print_reply_details(link, reply, False, "answered")
 
 
-def _complain_of_absence(link: Connection, key: str) -> None:
-    complain(f"kvbus: {readable(_bytes(key))} has no value in keyspace {link.keyspace}")
+def _print_not_found(link: Connection, key: str) -> None:
+    print_stderr(f"kvbus: {readable(_bytes(key))} has no value in keyspace {link.keyspace}")
 
 
 def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
     name = readable(_bytes(key))
     if not reply.values:
-        _complain_of_absence(link, key)
+        _print_not_found(link, key)
     heading, version = ("clock", clock_text(link.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
     if len(reply.values) == 1:
         life = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
@@ -355,18 +357,20 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
     if len(reply.values) > 1 and reply.ctx is not None:
         say(f"\n{len(reply.values)} siblings from concurrent writes. To resolve them, write a new value:")
         say(f"  {resolving_put}")
-    _print_worth(link, reply, debug, "answered")
+    _print_reply_details(link, reply, debug, "answered")
     if reply.explain is not None:
         from kvbus.cli.data.explain import draw
 
         draw(reply.explain)
 
 
-def _print_worth(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
+def _print_reply_details(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
     """Print the degraded warning and the receipt, if any. With ``--debug``, also print the context and dots."""
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
-        complain(f"degraded: {replicas} {did}, but too few of the key's owners responded to meet the keyspace's quorum")
+        print_stderr(
+            f"degraded: {replicas} {did}, but too few of the key's owners responded to meet the keyspace's quorum"
+        )
     if reply.receipt is not None:
         receipt = reply.receipt
         names = ", ".join(cast("Sequence[str]", receipt.get("replicas", ())))

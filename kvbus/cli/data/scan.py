@@ -19,7 +19,17 @@ from kvbus.cli.options import (
     ReadQuorumOption,
     StaleOption,
 )
-from kvbus.cli.output import Output, complain, failures_shown, no_key_begins, print_json, readable, say, shown, table
+from kvbus.cli.output import (
+    Output,
+    bytes_for_json,
+    no_match_message,
+    print_json,
+    print_stderr,
+    readable,
+    report_errors,
+    say,
+    table,
+)
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 _PAGE_KEYS = 1000
@@ -45,7 +55,7 @@ def scan(
     """
     keys: list[bytes] = []
     found: list[list[bytes]] = []
-    with failures_shown(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as link:
         wanted = prefix.encode(errors="surrogateescape")
         page = min(limit, _PAGE_KEYS) if limit is not None else None
         entries = link.client.scan(
@@ -57,14 +67,14 @@ def scan(
             if len(keys) == limit:
                 break
     if output is Output.JSON:
-        listing: dict[str, object] = {"keys": [shown(key) for key in keys]}
+        listing: dict[str, object] = {"keys": [bytes_for_json(key) for key in keys]}
         if values:
-            listing["values"] = [[shown(value) for value in each] for each in found]
+            listing["values"] = [[bytes_for_json(value) for value in each] for each in found]
         listing["degraded"] = entries.degraded
         print_json(listing)
         return
     if wanted and not keys and not entries.degraded:
-        complain(no_key_begins(wanted, ks, "use --ks to select a keyspace"))
+        print_stderr(no_match_message(wanted, ks, "use --ks to select a keyspace"))
         return
     if values:
         rows = [[readable(key), readable(value)] for key, each in zip(keys, found, strict=True) for value in each]
@@ -73,6 +83,6 @@ def scan(
         for key in keys:
             say(readable(key))
     more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
-    complain(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
+    print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
     if entries.degraded:
-        complain("degraded: too few replicas answered, so the list may be incomplete")
+        print_stderr("degraded: too few replicas answered, so the list may be incomplete")

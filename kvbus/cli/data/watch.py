@@ -8,7 +8,7 @@ import typer
 
 from kvbus.cli.connection import connected
 from kvbus.cli.options import ConnectOption, FolderOption, KeyspaceOption, OutputOption
-from kvbus.cli.output import Output, failures_shown, print_json, readable, say, shown
+from kvbus.cli.output import Output, bytes_for_json, print_json, readable, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def watch(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Print the current values of keys, then print each change until you press Ctrl-C."""
-    with failures_shown(output), connected(folder, connect, ks, "topology") as link:
+    with report_errors(output), connected(folder, connect, ks, "topology") as link:
         for change in link.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
             if change.key is not None:
                 _show(change, output)
@@ -38,7 +38,7 @@ def watch(
 def _show(change: Change, output: Output) -> None:
     key = change.key or b""
     if output is Output.JSON:
-        print_json({"key": shown(key), "values": [*map(shown, change.values)]})
+        print_json({"key": bytes_for_json(key), "values": [*map(bytes_for_json, change.values)]})
     elif change.values:
         say(f"{readable(key)}  {'  |  '.join(map(readable, change.values))}")
     else:

@@ -19,21 +19,21 @@ _SITUATIONS = ("one node down", "minority side", "majority side")
 Ask: TypeAlias = Callable[[], PutReply | GetReply]
 
 
-class Answered:
+class AvailabilityTable:
     """A record of the replies for each mode and situation. A cell stays empty if no request was made."""
 
     def __init__(self) -> None:
-        self._told: dict[tuple[str, str], list[str]] = {}
+        self._outcomes: dict[tuple[str, str], list[str]] = {}
 
     def ask(self, mode: str, situation: str, ask: Ask) -> str:
         """Run a request, record its outcome and return the outcome as text."""
-        text = told(ask)
-        self._told.setdefault((mode, situation), []).append(text)
+        text = describe_outcome(ask)
+        self._outcomes.setdefault((mode, situation), []).append(text)
         return text
 
     def summary(self, mode: str, situation: str) -> str:
         """Summarise the recorded outcomes for one mode and situation in a word or two."""
-        found = self._told.get((mode, situation), [])
+        found = self._outcomes.get((mode, situation), [])
         refused = sum(text.startswith("rejected") for text in found)
         if refused:
             return "unavailable" if refused == len(found) else "partly available"
@@ -49,7 +49,7 @@ class Answered:
         console.print()
 
 
-def told(ask: Ask) -> str:
+def describe_outcome(ask: Ask) -> str:
     """Run a request and describe its outcome. The only permitted error is a definite ``no_quorum``."""
     try:
         reply = ask()

@@ -13,9 +13,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from kvbus.cli.data.keys import clock_text
-from kvbus.cli.demo.availability import KEYSPACES, Answered
+from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
 from kvbus.cli.demo.dataset import records
-from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.cli.demo.results import DemoFailed, Measurement, check
 from kvbus.client import Client, GetReply
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
@@ -25,7 +25,7 @@ _CHUNK = 3000
 _WHILE_DEAD = 2000
 
 
-def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]:
+def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 1: write the Unicode database through n1, and verify every byte by reading through n2."""
     data = list(records())
     console.print(f"\n[bold]1  Load[/]  {len(data):,} named Unicode characters, one JSON record each, for example:")
@@ -49,12 +49,12 @@ def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measured]
         reading = perf_counter() - begun
     console.print("   all records were read back unchanged\n")
     return [
-        Measured("records loaded through n1, W=2, fsynced", f"{len(data):,} at {len(data) / writing:,.0f}/s"),
-        Measured("records read through n2, R=2, all verified", f"{len(data):,} at {len(data) / reading:,.0f}/s"),
+        Measurement("records loaded through n1, W=2, fsynced", f"{len(data):,} at {len(data) / writing:,.0f}/s"),
+        Measurement("records read through n2, R=2, all verified", f"{len(data):,} at {len(data) / reading:,.0f}/s"),
     ]
 
 
-def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
+def siblings(stage: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 2: create siblings with concurrent updates on two nodes, and resolve them with one write."""
     console.print("[bold]2  Concurrent updates[/]  the vector clock counts the writes that each node coordinated\n")
     table = Table("", "through", "context", "clock", "returns", box=None, padding=(0, 2))
@@ -82,10 +82,10 @@ def siblings(stage: TemporaryCluster, console: Console) -> list[Measured]:
         table.add_row("[cyan]get[/]", "n2", "", escape(_clock(stage, final.ctx)), "[cyan]D5[/]")
     console.print(table)
     console.print()
-    return [Measured("clock after D1 … D5", _clock(stage, final.ctx))]
+    return [Measurement("clock after D1 … D5", _clock(stage, final.ctx))]
 
 
-def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
+def kill_node(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) -> list[Measurement]:
     """Run step 3: kill n3, and show that reads and writes continue but a strict quorum of three is rejected."""
     console.print("[bold]3  Kill n3[/]  with SIGKILL, as in a crash")
     stage.nodes["n3"].kill()
@@ -104,13 +104,13 @@ def death(stage: TemporaryCluster, console: Console, answered: Answered) -> list
     console.print(f"   a put with a strict quorum, w=3: [yellow]{refusal}[/]")
     console.print(f"   CP: new leaders replaced n3, and all partitions were available after {elected:.1f} s\n")
     return [
-        Measured("CP failover after n3 was killed", f"{elected:.1f} s"),
-        Measured("operations with n3 down, none failed", f"{len(times):,} in {perf_counter() - begun:.1f} s"),
-        Measured("p99 latency of those operations, sequential", f"{p99_ms:.1f} ms"),
+        Measurement("CP failover after n3 was killed", f"{elected:.1f} s"),
+        Measurement("operations with n3 down, none failed", f"{len(times):,} in {perf_counter() - begun:.1f} s"),
+        Measurement("p99 latency of those operations, sequential", f"{p99_ms:.1f} ms"),
     ]
 
 
-def return_of_the_node(stage: TemporaryCluster, console: Console) -> list[Measured]:
+def restart_node(stage: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
     console.print("[bold]4  Restart n3[/]  from its commit log")
     begun = perf_counter()
@@ -134,12 +134,12 @@ def return_of_the_node(stage: TemporaryCluster, console: Console) -> list[Measur
     console.print(f"   {keys:,} keys were recovered from the log; n3 reconnected {back:.1f} s after it started")
     console.print(f"   {len(sample):,} sample keys and all missed writes were read through n3 (R=2)\n")
     return [
-        Measured("n3 recovered and reconnected after", f"{back:.1f} s"),
-        Measured("disk usage of all three nodes", f"{stage.data_bytes() / 1e6:.0f} MB"),
+        Measurement("n3 recovered and reconnected after", f"{back:.1f} s"),
+        Measurement("disk usage of all three nodes", f"{stage.data_bytes() / 1e6:.0f} MB"),
     ]
 
 
-def _ask_with_a_server_down(stage: TemporaryCluster, answered: Answered) -> float:
+def _ask_with_a_server_down(stage: TemporaryCluster, answered: AvailabilityTable) -> float:
     """Put and get in both modes. Return the seconds until all partitions of the CP keyspace responded."""
     begun = perf_counter()
     with stage.cluster_client(keyspace=KEYSPACES["CP"]) as client:

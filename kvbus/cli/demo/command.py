@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from kvbus.cli.demo.results import Measured
-from kvbus.cli.output import Output, failures_shown
+from kvbus.cli.demo.results import Measurement
+from kvbus.cli.output import Output, report_errors
 from kvbus.system.shell_quoting import own_command
 
 if TYPE_CHECKING:
@@ -30,39 +30,39 @@ def demo(
 
     console = Console()
     begun = perf_counter()
-    with failures_shown(Output.TABLE):
+    with report_errors(Output.TABLE):
         measured = _scale(console) if scene == "scale" else _all(console, begun)
-        _show(console, [*measured, Measured("total demo time", f"{perf_counter() - begun:.1f} s")])
+        _show(console, [*measured, Measurement("total demo time", f"{perf_counter() - begun:.1f} s")])
         console.print(
             f"\nStart your own cluster:  {own_command()} cluster up --dir /tmp/kv", markup=False, highlight=False
         )
 
 
-def _scale(console: Console) -> list[Measured]:
+def _scale(console: Console) -> list[Measurement]:
     from kvbus.cli.demo import scale
 
     console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, with more added under load")
     return scale.act(console)
 
 
-def _all(console: Console, begun: float) -> list[Measured]:
+def _all(console: Console, begun: float) -> list[Measurement]:
     from kvbus.cli.demo import basics, network_partition, sloppy_quorum
-    from kvbus.cli.demo.availability import KEYSPACES, Answered
+    from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
     from kvbus.local.temporary import TemporaryCluster
 
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
-    answered = Answered()
+    answered = AvailabilityTable()
     with TemporaryCluster(3, {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}) as stage:
-        measured = [Measured("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
+        measured = [Measurement("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
         measured += basics.load_and_verify(stage, console)
         measured += basics.siblings(stage, console)
-        measured += basics.death(stage, console, answered)
-        measured += basics.return_of_the_node(stage, console)
+        measured += basics.kill_node(stage, console, answered)
+        measured += basics.restart_node(stage, console)
         measured += network_partition.act(stage, console, answered)
     return measured + sloppy_quorum.act(console)
 
 
-def _show(console: Console, measured: Sequence[Measured]) -> None:
+def _show(console: Console, measured: Sequence[Measurement]) -> None:
     from rich.markup import escape
     from rich.table import Table
 

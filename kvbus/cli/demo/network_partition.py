@@ -12,27 +12,27 @@ from rich.console import Console
 from rich.padding import Padding
 from rich.table import Table
 
-from kvbus.cli.demo.availability import KEYSPACES, Answered, told
-from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable, describe_outcome
+from kvbus.cli.demo.results import DemoFailed, Measurement, check
 from kvbus.client import Client
-from kvbus.core.faults.partition_spec import parted_ways
+from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 
 _SIDES = "n1 | n2,n3"
 _KEY = b"cart-in-a-cut"
-_PATIENCE_SECONDS = 15.0
-_LOOK_SECONDS = 0.02
+_TIMEOUT_SECONDS = 15.0
+_POLL_SECONDS = 0.02
 
 
-def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[Measured]:
+def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) -> list[Measurement]:
     """Isolate n1, send requests to both sides in both modes, and heal the network partition.
 
     Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
     """
     console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
     begun = perf_counter()
-    stage.cut(parted_ways(_SIDES, list(stage.nodes)))
+    stage.cut(parse_partition(_SIDES, list(stage.nodes)))
     with ExitStack() as clients:
         lone, majority = (
             {mode: clients.enter_context(stage.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
@@ -46,7 +46,7 @@ def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[M
         stage.heal()
         _wait_for_links(stage, "up")
         healed = perf_counter() - begun
-        _wait_for_equal_copies(stage)
+        _wait_for_convergence(stage)
         equal = perf_counter() - begun
         siblings = lone["AP"].get(_KEY, r=1)
         check(sorted(siblings.values) == [b"crisps", b"wine"], "each node has both sides' writes")
@@ -59,15 +59,15 @@ def act(stage: TemporaryCluster, console: Console, answered: Answered) -> list[M
     console.print("   CP: every node has [cyan]crisps[/]; the minority's write was rejected\n")
     answered.show(console)
     return [
-        Measured("first put on the minority side, before detection", f"{first:.2f} s"),
-        Measured("network partition detected after", f"{noticed:.1f} s"),
-        Measured("links restored after healing", f"{healed:.1f} s"),
-        Measured("replicas converged after healing", f"{equal:.1f} s"),
+        Measurement("first put on the minority side, before detection", f"{first:.2f} s"),
+        Measurement("network partition detected after", f"{noticed:.1f} s"),
+        Measurement("links restored after healing", f"{healed:.1f} s"),
+        Measurement("replicas converged after healing", f"{equal:.1f} s"),
     ]
 
 
 def _ask_both_sides(
-    console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: Answered
+    console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: AvailabilityTable
 ) -> None:
     """Send the same requests in both modes to both sides, and show the replies side by side."""
     table = Table("side", "request", "AP reply", "time", "CP reply", "time", box=None, padding=(0, 2, 0, 0))
@@ -83,7 +83,7 @@ def _ask_both_sides(
                 cells += [_coloured(answered.ask(mode, situation, ask)), _spent(begun)]
             table.add_row(side, what, *cells)
         begun, w = perf_counter(), len(clients) if clients is lone else 3
-        text = told(partial(clients["AP"].put, _KEY, b"?", w=w))
+        text = describe_outcome(partial(clients["AP"].put, _KEY, b"?", w=w))
         check(text.startswith("rejected"), "a strict quorum that a side cannot meet is rejected")
         table.add_row(side, f"put, w={w}", _coloured(text), _spent(begun))
     console.print(Padding(table, (0, 0, 1, 3)))
@@ -104,17 +104,19 @@ def _spent(begun: float) -> str:
 
 def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
     """Wait until the links between n1 and the other nodes are in ``state`` in both directions."""
-    end = monotonic() + _PATIENCE_SECONDS
-    while not all(_sees(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))):
+    end = monotonic() + _TIMEOUT_SECONDS
+    while not all(
+        _link_state(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))
+    ):
         if monotonic() > end:
             raise DemoFailed(
-                f"demo check failed: the links between {_SIDES} are {state} within {_PATIENCE_SECONDS:.0f} s"
+                f"demo check failed: the links between {_SIDES} are {state} within {_TIMEOUT_SECONDS:.0f} s"
             )
-        sleep(_LOOK_SECONDS)
+        sleep(_POLL_SECONDS)
 
 
-def _wait_for_equal_copies(stage: TemporaryCluster) -> None:
-    end = monotonic() + _PATIENCE_SECONDS
+def _wait_for_convergence(stage: TemporaryCluster) -> None:
+    end = monotonic() + _TIMEOUT_SECONDS
     while True:
         told: list[object] = []
         for name in stage.nodes:
@@ -123,11 +125,11 @@ def _wait_for_equal_copies(stage: TemporaryCluster) -> None:
         if all(each == told[0] for each in told):
             return
         if monotonic() > end:
-            raise DemoFailed(f"demo check failed: all replicas converge within {_PATIENCE_SECONDS:.0f} s")
-        sleep(_LOOK_SECONDS)
+            raise DemoFailed(f"demo check failed: all replicas converge within {_TIMEOUT_SECONDS:.0f} s")
+        sleep(_POLL_SECONDS)
 
 
-def _sees(stage: TemporaryCluster, node: str, other: str) -> object:
+def _link_state(stage: TemporaryCluster, node: str, other: str) -> object:
     members = readiness(stage.nodes[node].http).get("members")
     return cast("Mapping[str, object]", members).get(other) if isinstance(members, dict) else None
 

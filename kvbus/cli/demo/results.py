@@ -12,7 +12,7 @@ class DemoFailed(KvbusError):
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Measurement:
     """One row of the final table of measurements."""
 
     what: str

@@ -9,23 +9,23 @@ from rich.console import Console
 from kvbus.autoscale.controller import Controller
 from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.local import LocalProvider
-from kvbus.autoscale.view import View, Watch
-from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.autoscale.view import ClusterMonitor, View
+from kvbus.cli.demo.results import DemoFailed, Measurement, check
 from kvbus.cli.demo.traffic import Traffic
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.temporary import TemporaryCluster
 
-_LEAST, _MOST = 3, 5
+_MIN_NODES, _MAX_NODES = 3, 5
 _CALM_RATE = 50.0
 _FULL_RATE = 1e6
 """A rate that the clients cannot reach, because each client waits for its replies."""
 _MEASURED_SECONDS = 4.0
 # A short delay is enough, because these clients send requests constantly and learn at once that a node has left.
 _LINGER_SECONDS = 5.0
-_PATIENCE_SECONDS = 240.0
+_TIMEOUT_SECONDS = 240.0
 
 
-class _Stage(LocalProvider):
+class _DemoProvider(LocalProvider):
     """An autoscaling provider whose nodes are stopped when the demo exits."""
 
     def __init__(self, stage: TemporaryCluster) -> None:
@@ -37,63 +37,63 @@ class _Stage(LocalProvider):
 
     def add(self, name: str, view: View) -> None:
         super().add(name, view)
-        self._stage.take_in(self._nodes.node(name))
+        self._stage.adopt(self._nodes.node(name))
 
 
-def act(console: Console) -> list[Measured]:
+def act(console: Console) -> list[Measurement]:
     """Raise and lower the load. Verify every reply, and verify every key at the end."""
-    with TemporaryCluster(_LEAST) as stage:
+    with TemporaryCluster(_MIN_NODES) as stage:
         addresses = [node.client for node in stage.nodes.values()]
         with Traffic(addresses) as traffic:
-            watch, begun = Watch(lambda: addresses), monotonic()
-            busy = _measured(watch, traffic)
+            watch, begun = ClusterMonitor(lambda: addresses), monotonic()
+            busy = _measure_load(watch, traffic)
             console.print(f"   four clients send requests as fast as they can: each node is {busy:.0%} busy")
             console.print(
                 f"   the target load is half of that, so that the demo fits on this machine: {busy / 2:.0%}\n"
             )
-            rules = Rules(min=_LEAST, max=_MOST, target=busy / 2, out_after=3, in_after=5, pause=3)
+            rules = Rules(min=_MIN_NODES, max=_MAX_NODES, target=busy / 2, out_after=3, in_after=5, pause=3)
 
             def tell(text: str) -> None:
                 console.print(f"   {monotonic() - begun:5.0f} s  {text}", highlight=False)
 
-            steps = Controller(rules, watch, _Stage(stage), clock=monotonic, tell=tell, linger=_LINGER_SECONDS)
-            _run_until(_MOST, steps, traffic)
+            steps = Controller(rules, watch, _DemoProvider(stage), clock=monotonic, tell=tell, linger=_LINGER_SECONDS)
+            _run_until(_MAX_NODES, steps, traffic)
             grown = monotonic() - begun
-            tell(f"[green]{_MOST} nodes[/] share the work; now the traffic falls")
+            tell(f"[green]{_MAX_NODES} nodes[/] share the work; now the traffic falls")
             traffic.rate = _CALM_RATE
-            _run_until(_LEAST, steps, traffic)
-            tell(f"[green]{_LEAST} nodes[/] again\n")
+            _run_until(_MIN_NODES, steps, traffic)
+            tell(f"[green]{_MIN_NODES} nodes[/] again\n")
             shrunk = monotonic() - begun - grown
         check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         with stage.cluster_client() as client:
             keys = traffic.verify(client)
     console.print(f"   {traffic.operations:,} operations, none failed; all {keys:,} keys have their last value\n")
     return [
-        Measured("scale-out from three nodes to five", f"{grown:.0f} s"),
-        Measured("scale-in after the traffic fell", f"{shrunk:.0f} s"),
-        Measured("operations during scaling, none failed", f"{traffic.operations:,}"),
-        Measured("keys with their last value at the end", f"{keys:,}, all"),
+        Measurement("scale-out from three nodes to five", f"{grown:.0f} s"),
+        Measurement("scale-in after the traffic fell", f"{shrunk:.0f} s"),
+        Measurement("operations during scaling, none failed", f"{traffic.operations:,}"),
+        Measurement("keys with their last value at the end", f"{keys:,}, all"),
     ]
 
 
-def _measured(watch: Watch, traffic: Traffic) -> float:
+def _measure_load(watch: ClusterMonitor, traffic: Traffic) -> float:
     """Return the nodes' utilisation under full load."""
     traffic.rate = _FULL_RATE
     sleep(1)
-    watch.look()
+    watch.observe()
     sleep(_MEASURED_SECONDS)
-    return watch.look().load or 0.0
+    return watch.observe().load or 0.0
 
 
 def _run_until(nodes: int, steps: Controller, traffic: Traffic) -> None:
     """Run the controller until the cluster has ``nodes`` nodes, all are up, and no change is in progress."""
-    end = monotonic() + _PATIENCE_SECONDS
+    end = monotonic() + _TIMEOUT_SECONDS
     while True:
-        decision = steps.turn()
+        decision = steps.reconcile()
         check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         check(decision.cause != "failed", decision.reason)
         if steps.last is not None and steps.last.nodes == nodes and not (steps.last.change or steps.last.away):
             return
         if monotonic() > end:
-            raise DemoFailed(f"demo check failed: {nodes} nodes within {_PATIENCE_SECONDS:.0f} s; {decision.reason}")
+            raise DemoFailed(f"demo check failed: {nodes} nodes within {_TIMEOUT_SECONDS:.0f} s; {decision.reason}")
         sleep(1)

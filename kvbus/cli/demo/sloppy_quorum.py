@@ -8,17 +8,17 @@ from typing import cast
 
 from rich.console import Console
 
-from kvbus.cli.demo.results import DemoFailed, Measured, check
+from kvbus.cli.demo.results import DemoFailed, Measurement, check
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
 
 _KEY = b"cart"
-_PATIENCE_SECONDS = 20.0
-_LOOK_SECONDS = 0.05
+_TIMEOUT_SECONDS = 20.0
+_POLL_SECONDS = 0.05
 
 
-def act(console: Console) -> list[Measured]:
+def act(console: Console) -> list[Measurement]:
     """Write and read a key on five nodes while all its owners are down, then wait for hinted handoff."""
     console.print("[bold]6  Kill all owners of a key[/]  five nodes, three replicas")
     with TemporaryCluster(5) as stage:
@@ -49,7 +49,7 @@ def act(console: Console) -> list[Measured]:
                     check(sorted(client.get(_KEY).values) == [b"beer", b"wine"], f"{owner} has both writes")
     console.print(f"   {handed_over:.1f} s after their restart, the owners have [cyan]beer[/] and [cyan]wine[/],")
     console.print("   and the fallback nodes have handed off their replicas\n")
-    return [Measured("owners restarted and handoff finished after", f"{handed_over:.1f} s")]
+    return [Measurement("owners restarted and handoff finished after", f"{handed_over:.1f} s")]
 
 
 def _refusal(client: Client) -> str:
@@ -61,8 +61,8 @@ def _refusal(client: Client) -> str:
 
 
 def _wait_until_handed_over(clients: Sequence[Client]) -> None:
-    end = monotonic() + _PATIENCE_SECONDS
+    end = monotonic() + _TIMEOUT_SECONDS
     while any(cast("int", client.stats()["ap_fallback_partitions"]) for client in clients):
         if monotonic() > end:
-            raise DemoFailed(f"demo check failed: hinted handoff finishes within {_PATIENCE_SECONDS:.0f} s")
-        sleep(_LOOK_SECONDS)
+            raise DemoFailed(f"demo check failed: hinted handoff finishes within {_TIMEOUT_SECONDS:.0f} s")
+        sleep(_POLL_SECONDS)

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, complain, print_json, say, table
+from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, print_json, print_stderr, say, table
 from kvbus.errors import HistoryError
 
 if TYPE_CHECKING:
     from kvbus.testing import History, Verdict
 
-_WORDS = {True: "passes", False: "FAILS", None: "undecided"}
+_VERDICT_LABELS = {True: "passes", False: "FAILS", None: "undecided"}
 
 
 class Model(StrEnum):
@@ -63,17 +63,19 @@ def check_history(
     try:
         history = _read(file, model)
     except (HistoryError, OSError) as error:
-        _refuse(file, error, output)
+        _report_bad_input(file, error, output)
         raise typer.Exit(EXIT_USAGE) from error
     unjudged = sum(1 for each in history.operations if each.op not in _kinds(model))
-    rows = _judge(history, model, budget)
+    rows = _run_checkers(history, model, budget)
     passes = all(row.verdict.passed for row in rows if row.decides)
     if output is Output.JSON:
-        _print_object(history, model, rows, passes, unjudged)
+        _print_json(history, model, rows, passes, unjudged)
     else:
         _print_table(history, model, rows, passes)
         if unjudged:
-            complain(f"{unjudged} operations belong to the other model and were skipped; check them with its --model")
+            print_stderr(
+                f"{unjudged} operations belong to the other model and were skipped; check them with its --model"
+            )
     if not passes:
         raise typer.Exit(EXIT_ERROR)
 
@@ -96,17 +98,17 @@ def _kinds(model: Model) -> Sequence[str]:
     return REGISTER_KINDS if model is Model.REGISTER else SET_KINDS
 
 
-def _refuse(file: str, error: HistoryError | OSError, output: Output) -> None:
+def _report_bad_input(file: str, error: HistoryError | OSError, output: Output) -> None:
     message = f"{'standard input' if file == '-' else file}: {error}"
     if isinstance(error, OSError):
         message = f"{file} cannot be read: {error.strerror}; pass the path of a recorded history"
     if output is Output.JSON:
         print_json({"error": {"code": "history", "message": message, "definite": True}})
     else:
-        complain(f"kvbus: {message}")
+        print_stderr(f"kvbus: {message}")
 
 
-def _judge(history: History, model: Model, budget: int | None) -> list[Row]:
+def _run_checkers(history: History, model: Model, budget: int | None) -> list[Row]:
     from kvbus.testing import availability, convergence, growing_revisions, linearizability, lost_writes
     from kvbus.testing.linearizability import DEFAULT_BUDGET
 
@@ -118,7 +120,7 @@ def _judge(history: History, model: Model, budget: int | None) -> list[Row]:
     return [Row(first, True), Row(second, second.judged > 0), Row(availability(history), False)]
 
 
-def _print_object(history: History, model: Model, rows: Sequence[Row], passes: bool, unjudged: int) -> None:
+def _print_json(history: History, model: Model, rows: Sequence[Row], passes: bool, unjudged: int) -> None:
     print_json(
         {
             "model": model.value,
@@ -149,7 +151,7 @@ def _print_table(history: History, model: Model, rows: Sequence[Row], passes: bo
     say(f"{counted(len(history.operations), 'operation')} on {counted(len(_keys(history)), 'key')}, model {model}\n")
     table(
         ["checker", "verdict", "checked", "reason"],
-        [[row.verdict.checker, _word(row), str(row.verdict.judged), row.verdict.reason] for row in rows],
+        [[row.verdict.checker, _verdict_label(row), str(row.verdict.judged), row.verdict.reason] for row in rows],
         wrapped=["reason"],
     )
     for verdict, decides in rows:
@@ -161,10 +163,10 @@ def _print_table(history: History, model: Model, rows: Sequence[Row], passes: bo
     say(f"\nthe history {'passes' if passes else 'does not pass'}: {', '.join(deciding)}")
 
 
-def _word(row: Row) -> str:
+def _verdict_label(row: Row) -> str:
     if not row.verdict.judged:
         return "–"
-    word = _WORDS[row.verdict.ok]
+    word = _VERDICT_LABELS[row.verdict.ok]
     return word if row.decides else f"({word.lower()})"
 
 

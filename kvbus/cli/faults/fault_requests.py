@@ -15,11 +15,11 @@ from kvbus.errors import ClientError
 from kvbus.local.folder import ClusterFolder
 
 _DEADLINE_MS = 2000
-_AT_ONCE = 16
-_SILENT = ("timeout", "unreachable")
+_MAX_CONCURRENT = 16
+_NO_RESPONSE_CODES = ("timeout", "unreachable")
 
 
-class Answer(NamedTuple):
+class NodeResult(NamedTuple):
     """One node's reply to an admin request, or the error that the request failed with.
 
     ``is_gone`` is true if no process listens at the node's address. Such a node has no fault rules.
@@ -28,7 +28,7 @@ class Answer(NamedTuple):
     node: str
     reply: Mapping[str, object] = MappingProxyType({})
     error: ClientError | None = None
-    is_gone: bool = False
+    is_stopped: bool = False
 
     @property
     def rules(self) -> Sequence[Mapping[str, object]]:
@@ -36,9 +36,9 @@ class Answer(NamedTuple):
         return cast("Sequence[Mapping[str, object]]", self.reply.get("rules", ()))
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the request timed out or the node was unreachable. A rejected request does not count."""
-        return self.error is not None and self.error.code in _SILENT
+        return self.error is not None and self.error.code in _NO_RESPONSE_CODES
 
 
 def members(folder: Path | None, connect: str | None) -> dict[str, Target]:
@@ -51,7 +51,7 @@ def members(folder: Path | None, connect: str | None) -> dict[str, Target]:
         return {node.name: link.target(node) for node in link.members}
 
 
-def members_and_gone(folder: Path | None, connect: str | None) -> dict[str, Target]:
+def current_and_former_members(folder: Path | None, connect: str | None) -> dict[str, Target]:
     """Return the members and any former members in ``folder`` that are still running.
 
     A former member may still have fault rules.
@@ -68,38 +68,38 @@ def members_and_gone(folder: Path | None, connect: str | None) -> dict[str, Targ
     return found | {node.name: Target(node.client, MemberId(cluster, node.name, ""), key) for node in gone}
 
 
-def tell(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[Answer]:
+def broadcast(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[NodeResult]:
     """Send ``admin.OPERATION`` to all ``nodes`` concurrently, and return the results in the order of ``nodes``."""
     from concurrent.futures import ThreadPoolExecutor
 
     if not nodes:
         return []
-    with ThreadPoolExecutor(min(_AT_ONCE, len(nodes))) as pool:
-        return list(pool.map(partial(_ask, operation, fields), nodes, nodes.values()))
+    with ThreadPoolExecutor(min(_MAX_CONCURRENT, len(nodes))) as pool:
+        return list(pool.map(partial(_send_request, operation, fields), nodes, nodes.values()))
 
 
-def _ask(operation: str, fields: Mapping[str, object], name: str, target: Target) -> Answer:
+def _send_request(operation: str, fields: Mapping[str, object], name: str, target: Target) -> NodeResult:
     from kvbus.client import Client, Unreachable
 
     address, member, key = target
     if not listens(address):
         is_gone = is_refused(address)
         why = "is not running" if is_gone else f"cannot be reached at {address}"
-        return Answer(name, error=Unreachable(f"{name} {why}"), is_gone=is_gone)
+        return NodeResult(name, error=Unreachable(f"{name} {why}"), is_stopped=is_gone)
     try:
         expected = {address: member}
         with Client(address, routing="direct", deadline_ms=_DEADLINE_MS, expected=expected, key=key) as client:
             reply = client.admin(operation, fields)
     except ClientError as error:
-        if error.code in _SILENT:
+        if error.code in _NO_RESPONSE_CODES:
             why = "it may be paused, or another process may be using its address"
             message = f"{name} did not respond within {_DEADLINE_MS // 1000} s ({why})"
             error = type(error)(message, definite=error.definite)
-        return Answer(name, error=error)
-    return Answer(name, reply)
+        return NodeResult(name, error=error)
+    return NodeResult(name, reply)
 
 
-def accept(answers: Sequence[Answer]) -> list[str]:
+def require_accepted(answers: Sequence[NodeResult]) -> list[str]:
     """Return the names of the nodes that accepted the request.
 
     Raises:
@@ -109,11 +109,11 @@ def accept(answers: Sequence[Answer]) -> list[str]:
     took = [answer.node for answer in answers if answer.error is None]
     errors = [answer.error for answer in answers if answer.error is not None]
     if errors and not took:
-        raise next((error for error in errors if error.code not in _SILENT), errors[0])
+        raise next((error for error in errors if error.code not in _NO_RESPONSE_CODES), errors[0])
     return took
 
 
-def failures(answers: Sequence[Answer]) -> list[dict[str, str]]:
+def failures(answers: Sequence[NodeResult]) -> list[dict[str, str]]:
     """Return the name and the error of each node on which the request failed, for JSON output."""
     return [
         {"node": answer.node, "code": answer.error.code, "message": answer.error.message}
@@ -122,7 +122,7 @@ def failures(answers: Sequence[Answer]) -> list[dict[str, str]]:
     ]
 
 
-def described(rules: Sequence[Mapping[str, object]]) -> list[str]:
+def describe_faults(rules: Sequence[Mapping[str, object]]) -> list[str]:
     """Return one line for each injected fault, such as ``partition: n1 | n2,n3``."""
     lines = [f"{fault_text(rule)}: {rule['sides']}" for rule in rules]
     return list(dict.fromkeys(lines))

@@ -9,11 +9,11 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.connection import Target
-from kvbus.cli.faults.fault_requests import accept, failures, fault_text, members, tell
+from kvbus.cli.faults.fault_requests import broadcast, failures, fault_text, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, Output, complain, failures_shown, print_json, say, table
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, table
 from kvbus.core.faults.link_rules import MAX_MS, Rule
-from kvbus.core.faults.partition_spec import parted_ways
+from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.errors import ConfigError
 
 app = typer.Typer(
@@ -43,7 +43,7 @@ def drop(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Drop frames at random. With a chance of 1, this is a network partition and the link goes down."""
-    _order(_rule("drop", ways, chance=chance), folder, connect, output)
+    _inject(_rule("drop", ways, chance=chance), folder, connect, output)
 
 
 @app.command()
@@ -58,7 +58,7 @@ def delay(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Delay frames without reordering them."""
-    _order(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), folder, connect, output)
+    _inject(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), folder, connect, output)
 
 
 @app.command()
@@ -70,7 +70,7 @@ def duplicate(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Duplicate frames at random."""
-    _order(_rule("duplicate", ways, chance=chance), folder, connect, output)
+    _inject(_rule("duplicate", ways, chance=chance), folder, connect, output)
 
 
 @app.command()
@@ -81,7 +81,7 @@ def clog(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Hold all frames until kvbus heal, while the link stays up. Frames beyond 16 MiB are dropped."""
-    _order(_rule("clog", ways), folder, connect, output)
+    _inject(_rule("clog", ways), folder, connect, output)
 
 
 @app.command("list")
@@ -89,22 +89,22 @@ def list_faults(
     folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE
 ) -> None:
     """List the injected faults, with the frames that they have dropped and the bytes that they hold."""
-    with failures_shown(output):
-        answers = tell(members(folder, connect), "faults", {})
-        accept(answers)
-    failed = failures([answer for answer in answers if not answer.is_gone])
+    with report_errors(output):
+        answers = broadcast(members(folder, connect), "faults", {})
+        require_accepted(answers)
+    failed = failures([answer for answer in answers if not answer.is_stopped])
     rules = [{"node": answer.node, **rule} for answer in answers for rule in answer.rules]
     if output is Output.JSON:
         print_json({"faults": rules, "failed": failed})
     else:
-        _draw(rules)
+        _print_rules(rules)
         if failed:
-            complain(f"kvbus: the list is incomplete: {'; '.join(each['message'] for each in failed)}")
+            print_stderr(f"kvbus: the list is incomplete: {'; '.join(each['message'] for each in failed)}")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
 
-def _draw(rules: Sequence[Mapping[str, object]]) -> None:
+def _print_rules(rules: Sequence[Mapping[str, object]]) -> None:
     if not rules:
         say("no faults are injected")
         return
@@ -133,18 +133,20 @@ def _rule(kind: str, ways: str, *, chance: float = 1.0, ms: int = 0, jitter_ms: 
         raise typer.BadParameter(str(error)) from error
 
 
-def _order(rule: Rule, folder: Path | None, connect: str | None, output: Output) -> None:
+def _inject(rule: Rule, folder: Path | None, connect: str | None, output: Output) -> None:
     """Install the rule on the sender of each direction, or on the receiver if the sender does not respond."""
     fields = {"kind": rule.kind, "chance": rule.chance, "ms": rule.ms, "jitter_ms": rule.jitter_ms}
-    with failures_shown(output):
+    with report_errors(output):
         nodes = members(folder, connect)
-        ways = parted_ways(rule.sides, [*nodes])
-        answers = tell(_named(nodes, [sender for sender, _ in ways]), "fault", {**fields, "sides": rule.sides})
-        silent = [answer.node for answer in answers if answer.is_silent]
+        ways = parse_partition(rule.sides, [*nodes])
+        answers = broadcast(
+            _select_nodes(nodes, [sender for sender, _ in ways]), "fault", {**fields, "sides": rule.sides}
+        )
+        silent = [answer.node for answer in answers if answer.is_unresponsive]
         rest = [way for way in ways if way[0] in silent]
-        receivers = _named(nodes, [receiver for _, receiver in rest])
-        late = tell(receivers, "fault", {**fields, "ways": rest, "at": "receiver"})
-        accept([*answers, *late])
+        receivers = _select_nodes(nodes, [receiver for _, receiver in rest])
+        late = broadcast(receivers, "fault", {**fields, "ways": rest, "at": "receiver"})
+        require_accepted([*answers, *late])
     took, instead = ([answer.node for answer in each if answer.error is None] for each in (answers, late))
     bare = [(sender, receiver) for sender, receiver in ways if sender not in took and receiver not in instead]
     failed = failures([*answers, *late])
@@ -158,10 +160,10 @@ def _order(rule: Rule, folder: Path | None, connect: str | None, output: Output)
             say(f"  {why}; {', '.join(instead)} applied the fault to incoming frames instead")
         if bare:
             left = ", ".join(f"{sender} -> {receiver}" for sender, receiver in bare)
-            complain(f"kvbus: the fault was not applied to {left}: {why}; retry when these nodes respond")
+            print_stderr(f"kvbus: the fault was not applied to {left}: {why}; retry when these nodes respond")
     if bare:
         raise typer.Exit(EXIT_ERROR)
 
 
-def _named(nodes: Mapping[str, Target], names: Sequence[str]) -> dict[str, Target]:
+def _select_nodes(nodes: Mapping[str, Target], names: Sequence[str]) -> dict[str, Target]:
     return {name: target for name, target in nodes.items() if name in names}

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from kvbus.cli.faults.fault_requests import accept, failures, members, members_and_gone, tell
+from kvbus.cli.faults.fault_requests import broadcast, current_and_former_members, failures, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, Output, complain, failures_shown, print_json, say
-from kvbus.core.faults.partition_spec import parted_ways
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
+from kvbus.core.faults.partition_spec import parse_partition
 
 SidesArgument = Annotated[
     str,
@@ -31,12 +31,12 @@ def partition(
 
     Both ends of each link enforce the network partition, so it lasts as long as one of them keeps running.
     """
-    with failures_shown(output):
+    with report_errors(output):
         nodes = members(folder, connect)
-        ways = parted_ways(sides, [*nodes])
+        ways = parse_partition(sides, [*nodes])
         ends = {name: nodes[name] for name in nodes if any(name in way for way in ways)}
-        answers = tell(ends, "partition", {"sides": sides})
-        took, failed = accept(answers), failures(answers)
+        answers = broadcast(ends, "partition", {"sides": sides})
+        took, failed = require_accepted(answers), failures(answers)
     if output is Output.JSON:
         print_json({"sides": sides, "ways": ways, "kept_by": took, "failed": failed})
     else:
@@ -44,17 +44,17 @@ def partition(
         say("  links go down within 2 s; run kvbus heal to remove the network partition")
         if failed:
             why = "; ".join(each["message"] for each in failed)
-            complain(f"kvbus: some nodes did not apply the network partition: {why}; retry when they respond")
+            print_stderr(f"kvbus: some nodes did not apply the network partition: {why}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
 
 def heal(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
     """Remove all network partitions and injected faults from all nodes. Links recover within a few seconds."""
-    with failures_shown(output):
-        answers = tell(members_and_gone(folder, connect), "heal", {})
-        healed = accept(answers)
-    gone = [answer.node for answer in answers if answer.is_gone]
+    with report_errors(output):
+        answers = broadcast(current_and_former_members(folder, connect), "heal", {})
+        healed = require_accepted(answers)
+    gone = [answer.node for answer in answers if answer.is_stopped]
     # A node has no faults to remove if it is not running or was started without [faults] enabled.
     failed = [each for each in failures(answers) if each["code"] != "unsupported" and each["node"] not in gone]
     if output is Output.JSON:
@@ -63,6 +63,6 @@ def heal(folder: FolderOption = None, connect: ConnectOption = None, output: Out
         say(f"healed: {', '.join(healed)}" + (f"; not running: {', '.join(gone)}" if gone else ""))
         if failed:
             why = "; ".join(each["message"] for each in failed)
-            complain(f"kvbus: some nodes were not healed: {why}; retry when they respond")
+            print_stderr(f"kvbus: some nodes were not healed: {why}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)

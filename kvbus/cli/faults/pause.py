@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvbus.cli.cluster.local import FolderOption, NameArgument, after
+from kvbus.cli.cluster.local import FolderOption, NameArgument, print_node_result
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, failures_shown
+from kvbus.cli.output import Output, report_errors
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.system.shell_quoting import shell_word
@@ -12,23 +12,23 @@ from kvbus.system.shell_quoting import shell_word
 
 def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Suspend a node of a local cluster with SIGSTOP, to simulate a machine that hangs."""
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         node = _running(place, name)
         resume = f"kvbus resume {name} --dir {shell_word(folder)}"
         told = f"{name} is already paused" if node.is_paused() else f"paused {name}; resume it with: {resume}"
         node.pause()
-        after(place, name, told, output)
+        print_node_result(place, name, told, output)
 
 
 def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Resume a paused node with SIGCONT."""
-    with failures_shown(output):
+    with report_errors(output):
         place = ClusterFolder(folder)
         node = _running(place, name)
         told = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
         node.resume()
-        after(place, name, told, output)
+        print_node_result(place, name, told, output)
 
 
 def _running(place: ClusterFolder, name: str) -> LocalNode:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_USAGE, Output, complain, failures_shown, print_json, say, table
+from kvbus.cli.output import EXIT_USAGE, Output, print_json, print_stderr, report_errors, say, table
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _SEEDS = "1-20"
 _FAILED = 1
 _INTERRUPTED = 130
 _SHOWN_SEEDS = 10
-_MOST_SECONDS = 100_000.0
+_MAX_SECONDS = 100_000.0
 
 
 def torture(
@@ -59,7 +59,7 @@ def torture(
 
     A seed reproduces its run exactly. A mode's known gaps are reported but do not fail the campaign.
     """
-    with failures_shown(output, unusable=EXIT_USAGE):
+    with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError
         from kvbus.plugins import mode_plugin
         from kvbus.torture.campaign import Campaign, parse_seeds
@@ -76,9 +76,9 @@ def torture(
             raise ConfigError(
                 f"theme {theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
             )
-        if not seconds <= _MOST_SECONDS:
+        if not seconds <= _MAX_SECONDS:
             raise ConfigError(
-                f"--seconds must be at most {_MOST_SECONDS:.0f}; more seeds find more bugs than longer runs"
+                f"--seconds must be at most {_MAX_SECONDS:.0f}; more seeds find more bugs than longer runs"
             )
         if plan is not None and seeds is not None:
             raise ConfigError("--plan and --seeds are mutually exclusive; use only one of them")
@@ -102,10 +102,10 @@ def _many_runs(
     import signal
     from time import monotonic
 
-    from kvbus.system.child_process import import_nothing_from_here
+    from kvbus.system.child_process import exclude_cwd_from_child_imports
     from kvbus.torture.campaign import Journal, run_campaign
 
-    import_nothing_from_here()
+    exclude_cwd_from_child_imports()
     begun = monotonic()
     journal = Journal(resume, campaign) if resume is not None else None
     done = {seed: row for seed, row in journal.done.items() if seed in campaign.seeds} if journal else {}
@@ -118,26 +118,26 @@ def _many_runs(
     is_stopped = False
     processes = min(jobs or os.cpu_count() or 1, max(1, len(campaign.seeds) - len(rows)))
     with _progress(len(campaign.seeds)) as advance:
-        advance(len(rows), _failing(rows))
+        advance(len(rows), _count_failing(rows))
         try:
             for row in run_campaign(campaign, jobs=processes, done=done, goes_on=goes_on):
                 if journal is not None:
                     journal.add(row)
                 rows.append(row)
-                advance(1, _failing(rows))
+                advance(1, _count_failing(rows))
         except KeyboardInterrupt:
             is_stopped = True
     rows.sort(key=lambda row: cast("int", row["seed"]))
     _show_campaign(campaign, rows, monotonic() - begun, processes, output)
     if is_stopped:
-        complain(f"stopped after {len(rows)} of {len(campaign.seeds)} seeds")
+        print_stderr(f"stopped after {len(rows)} of {len(campaign.seeds)} seeds")
         raise typer.Exit(_INTERRUPTED)
     if not rows:
-        complain("no seed was run; increase --minutes")
-    return bool(_failing(rows)) or not rows
+        print_stderr("no seed was run; increase --minutes")
+    return bool(_count_failing(rows)) or not rows
 
 
-def _failing(rows: list[Row]) -> int:
+def _count_failing(rows: list[Row]) -> int:
     return sum(1 for row in rows if row["failed"])
 
 
@@ -177,13 +177,13 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
     for row in failing[:_SHOWN_SEEDS]:
         broke = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
-        again = f"kvbus torture{mode} --seeds {row['seed']}{_as_asked(campaign)} --shrink --save DIR"
+        again = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
         say(f"seed {row['seed']} ({row['theme']}) failed {broke}; shrink it with: {again}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 
 
-def _as_asked(campaign: Campaign) -> str:
+def _reproduction_options(campaign: Campaign) -> str:
     """Return the non-default options that are needed to reproduce a seed's run."""
     asked = "" if campaign.nodes == 5 else f" --nodes {campaign.nodes}"
     asked += "" if campaign.seconds == 20.0 else f" --seconds {campaign.seconds:g}"
@@ -220,7 +220,7 @@ def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shortens:
     prepare()
     chosen = campaign.plan(campaign.seeds[0]) if plan is None else _read_plan(plan)
     if shortens:
-        chosen = _shortened(chosen)
+        chosen = _shrink_plan(chosen)
     result, files = run_and_save(chosen, save)
     _show_run(result, files, output)
     return bool(result.failed())
@@ -238,19 +238,19 @@ def _read_plan(path: Path) -> Plan:
         raise ConfigError(f"{path} cannot be read ({error.strerror}); pass a plan written by --save") from error
 
 
-def _shortened(plan: Plan) -> Plan:
+def _shrink_plan(plan: Plan) -> Plan:
     """Shrink a plan for its first failed checker, or for its first known gap if no checker failed."""
     from kvbus.torture.run import run_plan
-    from kvbus.torture.shrink import fails_alike, shrink
+    from kvbus.torture.shrink import fails_checker, shrink
 
     result = run_plan(plan)
     broken = result.failed() or [verdict for verdict in result.verdicts if not verdict.passed]
     if not broken:
-        complain("nothing failed, so there is nothing to shrink")
+        print_stderr("nothing failed, so there is nothing to shrink")
         return plan
     checker = broken[0].checker
-    shorter, tries = shrink(plan, fails_alike(checker))
-    complain(
+    shorter, tries = shrink(plan, fails_checker(checker))
+    print_stderr(
         f"{checker} still fails with {len(shorter.faults)} of {len(plan.faults)} faults in {shorter.seconds:g} of "
         f"{plan.seconds:g} s ({tries} runs)"
     )

@@ -12,7 +12,7 @@ from kvbus.cli.options import (
     FolderOption,
     OutputOption,
 )
-from kvbus.cli.output import EXIT_ERROR, Output, failures_shown, print_json, say
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, report_errors, say
 from kvbus.cli.status.findings import findings
 from kvbus.cli.status.survey import survey
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -30,7 +30,7 @@ def check(
     It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
     replicas.
     """
-    with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
         wrong = findings(found)
     if output is Output.JSON:

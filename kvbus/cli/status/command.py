@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, cast
 
 from kvbus.cli.connection import NodeView, Progress, connected
-from kvbus.cli.faults.fault_requests import described
+from kvbus.cli.faults.fault_requests import describe_faults
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -14,18 +14,18 @@ from kvbus.cli.options import (
     FolderOption,
     OutputOption,
 )
-from kvbus.cli.output import Output, failures_shown, print_json, table, tell
+from kvbus.cli.output import Output, print_json, print_styled, report_errors, table
 from kvbus.cli.status.findings import findings, names, replica_set
-from kvbus.cli.status.guarantees import if_fewer_answer, seen_by_reads, waits_for
-from kvbus.cli.status.survey import Account, Survey, survey, wrong_clocks
+from kvbus.cli.status.guarantees import outcome_below_quorum, quorum_text, read_guarantee
+from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
     from rich.text import Text
 
-_ALIKE = ("dc", "rack", "weight", "epoch")
+_HIDDEN_IF_UNIFORM = ("dc", "rack", "weight", "epoch")
 """Columns that are hidden when all nodes have the same value."""
-_PROMISES = ("a read sees", "without a quorum")
+_GUARANTEE_COLUMNS = ("a read sees", "without a quorum")
 _AWAITED = "ap_collection_waits_for_"
 _COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer": "bold red"}
 
@@ -41,37 +41,37 @@ def status(
     The record count is not the number of keys. It includes tombstones until they are garbage-collected, and overwritten
     or moved records until a compaction. Use kvbus scan to list keys.
     """
-    with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
     if output is Output.JSON:
         print_json(_report(found))
         return
     _draw_nodes(found)
-    if notes := [*_troubles(found), *_notes(found)]:
-        tell("")
+    if notes := [*_problems(found), *_notes(found)]:
+        print_styled("")
         for text, colour in notes:
-            tell(text, colour)
+            print_styled(text, colour)
     _draw_keyspaces(found)
 
 
 def _draw_nodes(found: Survey) -> None:
-    states = [_state(node, found.accounts[node.name]) for node in found.members]
+    states = [_state(node, found.reports[node.name]) for node in found.members]
     up = states.count("up")
-    tell(
+    print_styled(
         f"cluster {found.hello['cluster']}: {up} of {len(states)} nodes up\n",
         "bold green" if up == len(states) else "bold red",
     )
     headings = ["node", "state", "records", "Raft groups led", "dc", "rack", "weight", "epoch", "client"]
-    rows = [_row(node, state, found.accounts[node.name]) for node, state in zip(found.members, states, strict=True)]
-    told = [i for i, heading in enumerate(headings) if _is_telling(heading, {str(row[i]) for row in rows} - {""})]
+    rows = [_row(node, state, found.reports[node.name]) for node, state in zip(found.members, states, strict=True)]
+    told = [i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})]
     table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=["client"])
 
 
-def _state(node: NodeView, account: Account) -> str:
+def _state(node: NodeView, account: NodeReport) -> str:
     return "no answer" if node.status == "up" and not account.stats else node.status
 
 
-def _row(node: NodeView, state: str, account: Account) -> list[str | Text]:
+def _row(node: NodeView, state: str, account: NodeReport) -> list[str | Text]:
     from rich.text import Text
 
     records, leads, epoch = (
@@ -90,11 +90,11 @@ def _row(node: NodeView, state: str, account: Account) -> list[str | Text]:
     ]
 
 
-def _is_telling(heading: str, cells: Set[str]) -> bool:
-    return len(cells) > 1 if heading in _ALIKE else bool(cells)
+def _is_informative(heading: str, cells: Set[str]) -> bool:
+    return len(cells) > 1 if heading in _HIDDEN_IF_UNIFORM else bool(cells)
 
 
-def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
+def _problems(found: Survey) -> Iterator[tuple[str, str]]:
     """Yield each problem with its colour."""
     for each in findings(found):
         yield each.message, "bold red" if each.about in ("member", "keyspace") else "yellow"
@@ -103,11 +103,11 @@ def _troubles(found: Survey) -> Iterator[tuple[str, str]]:
 def _notes(found: Survey) -> Iterator[tuple[str, str]]:
     """Yield notes with their colours, for example about rebalancing, clock skew and injected faults."""
     progress = Progress.of(found.topology)
-    stats = [account.stats for account in found.accounts.values()]
+    stats = [account.stats for account in found.reports.values()]
     if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
         yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for name, seconds in wrong_clocks(found.accounts).items():
+    for name, seconds in skewed_clocks(found.reports).items():
         way = "ahead of" if seconds > 0 else "behind"
         yield (
             f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
@@ -116,7 +116,7 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
         )
     if any(node.is_witness for node in found.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
-    if awaited := dict.fromkeys(name for account in found.accounts.values() for name in _awaited(account)):
+    if awaited := dict.fromkeys(name for account in found.reports.values() for name in _awaited(account)):
         yield f"tombstones are kept until {names(list(awaited))} can confirm that no older version remains", ""
     if faults := _faults(found):
         yield "injected faults (remove them with kvbus heal):", ""
@@ -132,25 +132,25 @@ def _draw_keyspaces(found: Survey) -> None:
         [
             name,
             str(keyspace["mode"]).upper(),
-            waits_for(keyspace, "r"),
-            waits_for(keyspace, "w"),
-            seen_by_reads(keyspace, replicas),
-            if_fewer_answer(keyspace),
+            quorum_text(keyspace, "r"),
+            quorum_text(keyspace, "w"),
+            read_guarantee(keyspace, replicas),
+            outcome_below_quorum(keyspace),
         ]
         for name, keyspace in keyspaces.items()
     ]
-    tell("")
-    table(["keyspace", "mode", "r", "w", *_PROMISES], rows, wrapped=_PROMISES)
+    print_styled("")
+    table(["keyspace", "mode", "r", "w", *_GUARANTEE_COLUMNS], rows, wrapped=_GUARANTEE_COLUMNS)
     if newest := [name for name, keyspace in keyspaces.items() if keyspace.get("conflicts") == "newest"]:
-        tell(f"\nlast write wins for concurrent writes to {names(newest)}")
+        print_styled(f"\nlast write wins for concurrent writes to {names(newest)}")
 
 
-def _awaited(account: Account) -> list[str]:
+def _awaited(account: NodeReport) -> list[str]:
     return [key.removeprefix(_AWAITED) for key in account.stats if key.startswith(_AWAITED)]
 
 
 def _faults(found: Survey) -> list[str]:
-    return described([rule for account in found.accounts.values() for rule in account.rules])
+    return describe_faults([rule for account in found.reports.values() for rule in account.rules])
 
 
 def _report(found: Survey) -> dict[str, object]:
@@ -160,12 +160,12 @@ def _report(found: Survey) -> dict[str, object]:
         "epoch": found.topology["epoch"],
         **Progress.of(found.topology)._asdict(),
         "keyspaces": found.hello["keyspaces"],
-        "nodes": [_node_map(node, found.accounts[node.name]) for node in found.members],
+        "nodes": [_node_map(node, found.reports[node.name]) for node in found.members],
         "faults": _faults(found),
     }
 
 
-def _node_map(node: NodeView, account: Account) -> dict[str, object]:
+def _node_map(node: NodeView, account: NodeReport) -> dict[str, object]:
     stats = account.stats
     return {
         "name": node.name,

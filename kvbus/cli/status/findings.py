@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
-from kvbus.cli.status.survey import Account, Survey, lost_links
+from kvbus.cli.status.survey import NodeReport, Survey, lost_links
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 
-_MOST_NAMES = 5
-_SAID_OF_NODES = {
+_MAX_NAMES = 5
+_STAT_MESSAGES = {
     "engine_read_only": "is read-only; check its log to see whether the disk is full",
     "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
     "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
@@ -36,14 +36,14 @@ class Finding(NamedTuple):
 
 def findings(found: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
-    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_copies(found)]
+    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_replicas(found)]
 
 
 def names(all_names: Sequence[str]) -> str:
     """Format names as ``n1, n2 and n3``. A long list is abbreviated."""
-    shown = list(all_names[:_MOST_NAMES])
-    if len(all_names) > _MOST_NAMES:
-        shown.append(f"{len(all_names) - _MOST_NAMES} more")
+    shown = list(all_names[:_MAX_NAMES])
+    if len(all_names) > _MAX_NAMES:
+        shown.append(f"{len(all_names) - _MAX_NAMES} more")
     return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
 
 
@@ -57,27 +57,27 @@ def absence(node: NodeView, answers: bool) -> str:
 
 def _absences(found: Survey) -> Iterator[Finding]:
     for node in found.members:
-        account = found.accounts[node.name]
+        account = found.reports[node.name]
         if said := absence(node, bool(account.stats)):
             yield Finding("member", node.name, f"{said} ({account.error})" if account.error else said)
 
 
 def _lost_links(found: Survey) -> Iterator[Finding]:
     """Yield the lost links between members that are up. Other members are already reported as unavailable."""
-    up = [node.name for node in found.members if node.status == "up" and found.accounts[node.name].stats]
-    for name, others in lost_links({name: found.accounts[name].members for name in up}).items():
+    up = [node.name for node in found.members if node.status == "up" and found.reports[node.name].stats]
+    for name, others in lost_links({name: found.reports[name].members for name in up}).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
 
 
 def _refusals(found: Survey) -> Iterator[Finding]:
-    accounts = [account for account in found.accounts.values() if account.stats]
+    accounts = [account for account in found.reports.values() if account.stats]
     owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
     for name, keyspace in cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"]).items():
         if keyspace["mode"] == "cp":
             led = {partition for account in accounts for partition in _led(account)}
             refused = {"reads and writes": len(owners) - len(led)}
             why = "no majority of their replicas has a leader"
-            if any(node.is_witness and found.accounts[node.name].stats.get("cp_leaders") for node in found.members):
+            if any(node.is_witness and found.reports[node.name].stats.get("cp_leaders") for node in found.members):
                 why += (
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
@@ -91,7 +91,7 @@ def _refusals(found: Survey) -> Iterator[Finding]:
                 yield Finding("keyspace", name, f"keyspace {name} rejects {what} of {which} keys: {why}")
 
 
-def _led(account: Account) -> list[int]:
+def _led(account: NodeReport) -> list[int]:
     """Return the partitions whose leader this node knows. A witness leader cannot serve, so it does not count."""
     leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
@@ -99,7 +99,7 @@ def _led(account: Account) -> list[int]:
 
 
 def _refused(
-    keyspace: Mapping[str, object], what: str, owners: Sequence[Sequence[int]], accounts: Sequence[Account]
+    keyspace: Mapping[str, object], what: str, owners: Sequence[Sequence[int]], accounts: Sequence[NodeReport]
 ) -> int:
     """Count the partitions of an AP keyspace for which no node has links to enough owners."""
     if keyspace.get("availability") != "quorum" and what == "writes":
@@ -112,7 +112,7 @@ def _refused(
     return sum(count for row, count in rows.items() if not any(_is_met(target, row, account) for account in accounts))
 
 
-def _is_met(target: int | str, row: Sequence[int], account: Account) -> bool:
+def _is_met(target: int | str, row: Sequence[int], account: NodeReport) -> bool:
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
     linked = mask_of([NodeIndex(number) for number, node in enumerate(nodes) if node["status"] == "up"])
     (dc,) = (str(node["dc"]) for node in nodes if node["name"] == account.hello["node"] and node["status"] != "gone")
@@ -129,16 +129,16 @@ def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> Re
     return ReplicaSet(owners, mask_of(owners), by_dc)
 
 
-def _missing_copies(found: Survey) -> Iterator[Finding]:
+def _missing_replicas(found: Survey) -> Iterator[Finding]:
     for node in found.members:
         hints = f"ap_pending_hints_for_{node.name}"
-        keepers = {name: count for name, told in found.accounts.items() if (count := told.stats.get(hints, 0))}
+        keepers = {name: count for name, told in found.reports.items() if (count := told.stats.get(hints, 0))}
         if keepers:
             count = sum(keepers.values())
             keys = "a key" if count == 1 else f"up to {count:,} keys"
             yield Finding("copies", node.name, f"{node.name} lacks {keys}, which {names(list(keepers))} will send it")
-        for stat, said in _SAID_OF_NODES.items():
-            if found.accounts[node.name].stats.get(stat):
+        for stat, said in _STAT_MESSAGES.items():
+            if found.reports[node.name].stats.get(stat):
                 about = "member" if stat == "engine_read_only" else "copies"
                 yield Finding(about, node.name, f"{node.name} {said}")
     nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])

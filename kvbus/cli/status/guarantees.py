@@ -8,7 +8,7 @@ from typing import cast
 from kvbus.core.quorum import Clause, ReplicaSet, needed_for, target_clauses
 
 
-def waits_for(keyspace: Mapping[str, object], size: str) -> str:
+def quorum_text(keyspace: Mapping[str, object], size: str) -> str:
     """Describe a quorum size. ``size`` is ``r`` or ``w``, and ``keyspace`` is an entry of a ``hello`` reply."""
     if keyspace["mode"] == "cp":
         return "majority"
@@ -16,22 +16,24 @@ def waits_for(keyspace: Mapping[str, object], size: str) -> str:
     return f"{target} of {keyspace['n']}" if isinstance(target, int) else str(target)
 
 
-def if_fewer_answer(keyspace: Mapping[str, object]) -> str:
+def outcome_below_quorum(keyspace: Mapping[str, object]) -> str:
     """Describe the outcome of an operation that does not reach its quorum."""
     return "rejected" if keyspace["mode"] == "cp" or keyspace.get("availability") == "quorum" else "degraded"
 
 
-def seen_by_reads(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
+def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
     if keyspace["mode"] == "cp" or all(
-        _meet(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs
+        _quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs
     ):
         return "the last write"
-    if len(dcs) > 1 and all(_meet(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
+    if len(dcs) > 1 and all(_quorums_overlap(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"
-    if len(dcs) > 1 and all(_meet(_near(r, replicas, dc), _near(w, replicas, dc)) for dc in dcs):
+    if len(dcs) > 1 and all(
+        _quorums_overlap(_local_clauses(r, replicas, dc), _local_clauses(w, replicas, dc)) for dc in dcs
+    ):
         # This is not a guarantee, because remote replicas count in place of unreachable local ones.
         return "usually the last write in its data centre"
     return "possibly stale data"
@@ -42,7 +44,7 @@ def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Claus
     return [*target_clauses(target, replicas, dc), (replicas.mask, needed_for(target, replicas, dc))]
 
 
-def _near(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
+def _local_clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
     """Return the clauses of a quorum, assuming that local replicas respond first.
 
     A numeric quorum is capped at the number of local replicas.
@@ -53,6 +55,6 @@ def _near(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
     return _clauses(target, replicas, dc)
 
 
-def _meet(reads: Sequence[Clause], writes: Sequence[Clause]) -> bool:
+def _quorums_overlap(reads: Sequence[Clause], writes: Sequence[Clause]) -> bool:
     """Return whether every read quorum overlaps every write quorum."""
     return any(r + w > (read | written).bit_count() for read, r in reads for written, w in writes)

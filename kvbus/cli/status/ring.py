@@ -8,20 +8,20 @@ from typing import cast
 
 from kvbus.cli.connection import Connection, NodeView, connected, moving_replicas
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import Output, console, failures_shown, print_json, say, table
+from kvbus.cli.output import Output, console, print_json, report_errors, say, table
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 _BAR = 16
 _GAP = "   "
 _ROOM = "░"
-_ALIKE = ("dc", "rack", "weight")
+_HIDDEN_IF_UNIFORM = ("dc", "rack", "weight")
 """Columns that are hidden when all nodes have the same value."""
 _EXPLAINED = ("fair share", "at most", "first owner of")
 
 
 def ring(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
     """Show each partition's replicas in order of preference, and the number of replicas on each node."""
-    with failures_shown(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         nodes, owners = link.nodes, cast("Sequence[Sequence[int]]", link.topology["owners"])
         loads = _loads(link, nodes, owners)
         epoch = link.topology["epoch"]
@@ -111,11 +111,15 @@ def ring_lines(owners: Sequence[Sequence[str]], width: int) -> list[str]:
 
 def _draw(loads: Sequence[Mapping[str, object]]) -> None:
     """Print the load of each node except witnesses. Location and weight appear only if they differ."""
-    headings = ["node", *_ALIKE, "replicas", *_EXPLAINED, "load"]
+    headings = ["node", *_HIDDEN_IF_UNIFORM, "replicas", *_EXPLAINED, "load"]
     holders = [load for load in loads if load["replicas"] or load["bound"]]
     fullest = max(cast("int", load[count]) for load in holders for count in ("bound", "replicas"))
     rows = [_row(load, fullest) for load in holders]
-    told = [i for i, heading in enumerate(headings) if heading not in _ALIKE or len({row[i] for row in rows}) > 1]
+    told = [
+        i
+        for i, heading in enumerate(headings)
+        if heading not in _HIDDEN_IF_UNIFORM or len({row[i] for row in rows}) > 1
+    ]
     table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=_EXPLAINED)
     if any(_ROOM in row[-1] for row in rows):
         say(f"\n{_ROOM} shows room for more replicas, up to the node's limit")

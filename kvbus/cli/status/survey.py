@@ -12,14 +12,14 @@ from typing import NamedTuple, cast
 from kvbus.cli.connection import Connection, NodeView, Target, connected_to, listens
 from kvbus.errors import ClientError, Unsupported
 
-_AT_ONCE = 16
+_MAX_THREADS = 16
 _SILENT = ("timeout", "unreachable")
-_MOST_CLOCK_SECONDS = 2.0
+_MAX_SKEW_SECONDS = 2.0
 _BADNESS = {"suspect": 1, "down": 2}
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class NodeReport:
     """One member's replies. All fields are empty if it did not respond, except that ``error`` may give the reason."""
 
     hello: Mapping[str, object] = field(default_factory=dict[str, object])
@@ -45,7 +45,7 @@ class Survey(NamedTuple):
     hello: Mapping[str, object]
     topology: Mapping[str, object]
     members: Sequence[NodeView]
-    accounts: Mapping[str, Account]
+    reports: Mapping[str, NodeReport]
 
 
 def survey(link: Connection, deadline_ms: int) -> Survey:
@@ -53,20 +53,20 @@ def survey(link: Connection, deadline_ms: int) -> Survey:
     from concurrent.futures import ThreadPoolExecutor
 
     asked = str(link.hello["node"])
-    newest = Account(link.hello, link.topology, members=link.members)
-    accounts: dict[str, Account] = {}
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+    newest = NodeReport(link.hello, link.topology, members=link.members)
+    accounts: dict[str, NodeReport] = {}
+    with ThreadPoolExecutor(_MAX_THREADS) as pool:
         while unknown := [node for node in newest.members if node.name not in accounts]:
-            told = pool.map(partial(_account, deadline_ms=deadline_ms), map(link.target, unknown))
+            told = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(link.target, unknown))
             accounts |= zip((node.name for node in unknown), told, strict=True)
             newest = max(
                 [newest, *accounts.values()], key=lambda account: cast("int", account.topology.get("epoch", 0))
             )
-    members = agreed(newest.members, [account.members for account in accounts.values() if account.members])
+    members = majority_view(newest.members, [account.members for account in accounts.values() if account.members])
     return Survey(asked, newest.hello, newest.topology, members, accounts)
 
 
-def agreed(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:
+def majority_view(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:
     """Return the members with the status that most ``views`` report, so that an isolated node is outvoted.
 
     In a tie, the worse status wins. If the result has no member that is up, the cluster is split by a network
@@ -111,13 +111,13 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
     return found
 
 
-def wrong_clocks(accounts: Mapping[str, Account]) -> dict[str, float]:
+def skewed_clocks(accounts: Mapping[str, NodeReport]) -> dict[str, float]:
     """Return the offset in seconds of each clock that is far from the median, which includes this machine."""
     usual = median_low([0.0, *(account.clock_ahead for account in accounts.values() if account.stats)])
     return {
         name: account.clock_ahead - usual
         for name, account in accounts.items()
-        if account.stats and abs(account.clock_ahead - usual) > _MOST_CLOCK_SECONDS
+        if account.stats and abs(account.clock_ahead - usual) > _MAX_SKEW_SECONDS
     }
 
 
@@ -126,17 +126,19 @@ def _outside(moment: float, begin: float, end: float) -> float:
     return max(0.0, moment - end) + min(0.0, moment - begin)
 
 
-def _account(target: Target, deadline_ms: int) -> Account:
+def _query_node(target: Target, deadline_ms: int) -> NodeReport:
     if not listens(target.address):
-        return Account()
+        return NodeReport()
     try:
         with connected_to(target) as link:
             begun = time()
             stats = cast("Mapping[str, int]", link.client.stats(deadline_ms=deadline_ms))
             ahead = _outside(stats.get("wall_clock_s", begun), begun, time())
-            return Account(link.hello, link.topology, stats, link.members, _rules(link, deadline_ms), clock_ahead=ahead)
+            return NodeReport(
+                link.hello, link.topology, stats, link.members, _rules(link, deadline_ms), clock_ahead=ahead
+            )
     except ClientError as error:
-        return Account(error="" if error.code in _SILENT else error.message)
+        return NodeReport(error="" if error.code in _SILENT else error.message)
 
 
 def _rules(link: Connection, deadline_ms: int) -> Sequence[Mapping[str, object]]:

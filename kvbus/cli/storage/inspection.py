@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.options import EngineOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, failures_shown, print_json, say, table
+from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, print_json, report_errors, say, table
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def inspect(
     """
     is_damaged = False
     for number, file in enumerate(files):
-        with failures_shown(output, unusable=EXIT_USAGE):
+        with report_errors(output, unusable=EXIT_USAGE):
             found = _inspected(file, engine, limit, keys)
         if output is Output.JSON:
             _print_object(file, found)

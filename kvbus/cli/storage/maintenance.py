@@ -13,16 +13,16 @@ from typing import Annotated, Literal, cast
 import typer
 
 from kvbus.cli.connection import Target, connected_to
-from kvbus.cli.faults.fault_requests import Answer, accept, failures, members, tell
+from kvbus.cli.faults.fault_requests import NodeResult, broadcast, failures, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, Output, complain, failures_shown, print_json, table
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, table
 from kvbus.errors import ClientError, ConfigError
 
 Stats = Mapping[str, int]
 
 _REPAIRED = "ap_repaired_keys_total"
 _POLL_SECONDS = 0.1
-_AT_ONCE = 16
+_MAX_THREADS = 16
 
 NodeArgument = Annotated[
     str | None, typer.Argument(metavar="NODE", help="A node's name. Defaults to all nodes.", show_default=False)
@@ -50,13 +50,13 @@ class Progress:
     @property
     def damaged_tables(self) -> int:
         """The number of corrupt tables that the node reported in the latest poll."""
-        return 0 if self.after is None else _of(self.after, "damaged_tables")
+        return 0 if self.after is None else _engine_stat(self.after, "damaged_tables")
 
     @property
     def failures(self) -> int:
         """The number of flushes and compactions that have failed since the request."""
         now = self.before if self.after is None else self.after
-        return _of(now, "maintenance_failures") - _of(self.before, "maintenance_failures")
+        return _engine_stat(now, "maintenance_failures") - _engine_stat(self.before, "maintenance_failures")
 
 
 def flush(
@@ -68,7 +68,7 @@ def flush(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Flush memtables to tables on disk, so that a restart has no commit log to replay."""
-    _order("flush", is_flushed, name, timeout if wait else None, folder, connect, output)
+    _run_job("flush", is_flushed, name, timeout if wait else None, folder, connect, output)
 
 
 def compact(
@@ -84,7 +84,7 @@ def compact(
     The compaction runs in small steps. It does not include data that is still in memory; run kvbus flush first to
     include it.
     """
-    _order("compact", is_compacted, name, timeout if wait else None, folder, connect, output)
+    _run_job("compact", is_compacted, name, timeout if wait else None, folder, connect, output)
 
 
 def repair(
@@ -100,7 +100,7 @@ def repair(
     Nodes also do this automatically.
     """
     fields = {} if partition is None else {"partition": partition}
-    _order("repair", is_repaired, name, timeout, folder, connect, output, fields)
+    _run_job("repair", is_repaired, name, timeout, folder, connect, output, fields)
 
 
 def is_repaired(before: Stats, now: Stats) -> bool:
@@ -111,22 +111,22 @@ def is_repaired(before: Stats, now: Stats) -> bool:
 
 def is_flushed(before: Stats, now: Stats) -> bool:
     """Return whether all data that was in memory ``before`` is in tables. Later writes may still be in memory."""
-    flushes = _of(now, "flushes") - _of(before, "flushes")
-    return _of(now, "frozen_memtables") == 0 or flushes > _of(before, "frozen_memtables")
+    flushes = _engine_stat(now, "flushes") - _engine_stat(before, "flushes")
+    return _engine_stat(now, "frozen_memtables") == 0 or flushes > _engine_stat(before, "frozen_memtables")
 
 
 def is_compacted(before: Stats, now: Stats) -> bool:
     """Return whether the requested compaction has finished."""
     del before
-    return _of(now, "compacting_all") == 0
+    return _engine_stat(now, "compacting_all") == 0
 
 
-def _of(stats: Stats, name: str) -> int:
+def _engine_stat(stats: Stats, name: str) -> int:
     """Return an engine statistic, or 0 if the engine does not provide it."""
     return stats.get(f"engine_{name}", 0)
 
 
-def _order(
+def _run_job(
     operation: str,
     is_done: Callable[[Stats, Stats], bool],
     name: str | None,
@@ -136,10 +136,10 @@ def _order(
     output: Output,
     fields: Mapping[str, object] = MappingProxyType({}),
 ) -> None:
-    with failures_shown(output):
+    with report_errors(output):
         nodes = _named(members(folder, connect), name)
-        answers = tell(nodes, operation, fields)
-        accept(answers)
+        answers = broadcast(nodes, operation, fields)
+        require_accepted(answers)
     begun = [
         Progress(
             each.node,
@@ -151,13 +151,13 @@ def _order(
     ]
     if timeout is not None:
         _wait(begun, nodes, is_done, timeout)
-    failed = failures([*answers, *(Answer(each.node, error=each.error) for each in begun)])
+    failed = failures([*answers, *(NodeResult(each.node, error=each.error) for each in begun)])
     if output is Output.JSON:
         print_json({"order": operation, "nodes": [_as_map(each) for each in begun], "failed": failed})
     else:
         (_draw_repair if operation == "repair" else _draw)(begun)
         if failed:
-            complain(f"\nkvbus: {'; '.join(each['message'] for each in failed)}")
+            print_stderr(f"\nkvbus: {'; '.join(each['message'] for each in failed)}")
     if failed or any(
         each.state == "goes on" or each.failures or each.damaged_tables or each.unreached for each in begun
     ):
@@ -177,11 +177,11 @@ def _wait(
 ) -> None:
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(min(_AT_ONCE, max(len(begun), 1))) as pool:
-        list(pool.map(partial(_follow, nodes, is_done, monotonic(), timeout), begun))
+    with ThreadPoolExecutor(min(_MAX_THREADS, max(len(begun), 1))) as pool:
+        list(pool.map(partial(_poll_node, nodes, is_done, monotonic(), timeout), begun))
 
 
-def _follow(
+def _poll_node(
     nodes: Mapping[str, Target],
     is_done: Callable[[Stats, Stats], bool],
     since: float,
@@ -228,7 +228,7 @@ def _sent(progress: Progress) -> int:
 def _change(progress: Progress, name: str) -> str:
     if f"engine_{name}" not in progress.before:
         return "–"
-    old, new = _of(progress.before, name), _of(progress.after or progress.before, name)
+    old, new = _engine_stat(progress.before, name), _engine_stat(progress.after or progress.before, name)
     return f"{old:,}" if old == new else f"{old:,} → {new:,}"
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.options import EngineOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, failures_shown, print_json, say
+from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, print_json, report_errors, say
 from kvbus.cli.storage.inspection import print_damage
 from kvbus.errors import ConfigError
 
@@ -43,7 +43,7 @@ def verify(
     The node cannot start while the check runs. The command exits with status 1 if a file is corrupt or missing.
     """
     reports: list[FileReport] = []
-    with failures_shown(output, unusable=EXIT_USAGE), _verification(data_dir, engine) as found:
+    with report_errors(output, unusable=EXIT_USAGE), _verification(data_dir, engine) as found:
         for report in found:
             reports.append(report)
             if output is Output.TABLE and report.state != "other":
@@ -62,12 +62,12 @@ def verify(
 @contextmanager
 def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]]:
     from kvbus.plugins import engine_tools
-    from kvbus.runtime.disk.os_disk import OsFolderAtRest
+    from kvbus.runtime.disk.os_disk import OfflineFolder
 
     if (data_dir / _ROCKS).is_dir():
         raise ConfigError(f"{data_dir} contains a RocksDB database, which verifies itself at start-up and on each read")
     tools = engine_tools(engine)
-    folder = OsFolderAtRest(data_dir)
+    folder = OfflineFolder(data_dir)
     try:
         yield tools.verify(folder)
     finally:

@@ -52,7 +52,7 @@ class _Put(NamedTuple):
     keyspace: str | None
 
 
-class Store:
+class BulkWriter:
     """A writer that stores records and counts the outcomes in ``tally``.
 
     ``keyspaces`` maps each keyspace of the cluster to whether it keeps siblings. ``only`` is the only keyspace that may
@@ -75,7 +75,7 @@ class Store:
         self._tally = tally
         self._wait = wait
 
-    def take(self, chunk: Sequence[Entry]) -> None:
+    def write_chunk(self, chunk: Sequence[Entry]) -> None:
         """Write a chunk of records. Stop the load if no node responds to any of the writes.
 
         Raises:
@@ -111,7 +111,7 @@ class Store:
             self._tally.stopped = f"no node answers ({_cause(failed[min(failed)])})"
         else:
             for place, error in failed.items():
-                problems[place] = f"{readable(cast('Record', chunk[place][1]).key)}: {_told(error)}"
+                problems[place] = f"{readable(cast('Record', chunk[place][1]).key)}: {_error_text(error)}"
         self._tally.problems += [f"line {chunk[place][0]}: {problems[place]}" for place in sorted(problems)]
 
     def _keeps_siblings(self, named: str | None, line: int) -> bool:
@@ -151,12 +151,12 @@ class Store:
                 # Each further round would wait for its full deadline.
                 failed |= dict.fromkeys([put.place for put in left], next(reversed(failed.values())))
                 continue
-            errors = self._put_surely(left)
+            errors = self._put_with_retries(left)
             failed |= errors
             is_cut_off = _found_no_node(left, errors)
         return failed
 
-    def _put_surely(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
+    def _put_with_retries(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
         """Write distinct keys, retry those with an unknown outcome, and return the errors by record index.
 
         A sibling write is not retried, because it is not idempotent and could create a duplicate sibling.
@@ -205,7 +205,7 @@ def _is_unanswered(error: ClientError) -> bool:
     return isinstance(error, RequestTimeout) or error.code == "unreachable"
 
 
-def _told(error: ClientError) -> str:
+def _error_text(error: ClientError) -> str:
     if error.definite:
         return f"{error} ({error.code})"
     return f"{_cause(error)}; it may or may not be stored ({error.code}); load the file again"

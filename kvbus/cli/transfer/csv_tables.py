@@ -10,7 +10,7 @@ from io import StringIO
 from itertools import zip_longest
 from typing import NamedTuple
 
-from kvbus.cli.transfer.records import KNOWN, BadRecord, Record, decoder, fields_of, own_name, record_of
+from kvbus.cli.transfer.records import KNOWN, BadRecord, Record, decoder, fields_of, normalise_name, record_of
 from kvbus.errors import ConfigError
 
 Entry = tuple[int, Record | BadRecord]
@@ -18,11 +18,11 @@ Entry = tuple[int, Record | BadRecord]
 
 _SEPARATORS = ",;\t|"
 _MOST_CELL_CHARACTERS = 16 << 20
-_LEFT_OUT = "…"
+_SKIPPED = "…"
 """The placeholder field name for a column that is skipped."""
 _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings")}
-_SHORTENED = re.compile(r"\d([.,]\d+)?E\+\d+")
-_CALCULATED = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
+_SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+")
+_FORMULA = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
 
 
 class Columns(NamedTuple):
@@ -58,12 +58,14 @@ def header_in(number: int, line: str, columns: Columns) -> Header | None:
 
 def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
     """Return the field name of each column. A title that is not a known field is only normalised."""
-    fields = [own_name(title) for title in titles]
+    fields = [normalise_name(title) for title in titles]
     for field, wanted in (("key", columns.key), ("value", columns.value)):
         if wanted is None:
             continue
         places = [place for place, title in enumerate(titles) if title.strip() == wanted.strip()]
-        places = places or [place for place, title in enumerate(titles) if own_name(title) == own_name(wanted)]
+        places = places or [
+            place for place, title in enumerate(titles) if normalise_name(title) == normalise_name(wanted)
+        ]
         # The trailing space makes any other column with this field's name an unknown column.
         fields = [f"{name} " if name in _IN_PLACE_OF[field] else name for name in fields]
         for place in places:
@@ -110,7 +112,7 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
         if not field or field in KNOWN:
             fields.append(field)
         elif columns.skips_others:
-            fields.append(_LEFT_OUT)
+            fields.append(_SKIPPED)
         else:
             raise ConfigError(
                 f"the table has an unknown column {title.strip()!r}; expected key, value and optionally ttl_ms; "
@@ -126,7 +128,7 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
 def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
     found: dict[str, object] = {}
     for field, cell in zip_longest(fields, cells):
-        if field == _LEFT_OUT:
+        if field == _SKIPPED:
             continue
         if cell and not field:
             raise BadRecord(f"{cell[:40]!r} has no column header; quote any cell that contains the separator")
@@ -142,7 +144,7 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
             raise BadRecord("siblings must be valid JSON") from error
     elif "value" not in found and "value_b64" not in found:
         raise BadRecord("the row has no value; for an empty value, end the row with the separator")
-    if _SHORTENED.fullmatch(key := str(found.get("key"))):
+    if _SCIENTIFIC_NOTATION.fullmatch(key := str(found.get("key"))):
         raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format that column as text")
     return record_of(found)
 
@@ -152,13 +154,13 @@ def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
     text = StringIO(newline="")
     writer = csv.DictWriter(text, fields)
     for record in records:
-        row = fields_of(record, _is_kept)
+        row = fields_of(record, _is_spreadsheet_safe)
         if "siblings" in row:
             row["siblings"] = json.dumps(row["siblings"], ensure_ascii=False)
         writer.writerow(row)
     return text.getvalue()
 
 
-def _is_kept(text: str) -> bool:
+def _is_spreadsheet_safe(text: str) -> bool:
     """Return whether a spreadsheet displays the text visibly and unchanged."""
-    return not text or not (text.isspace() or _CALCULATED.match(text) or _SHORTENED.fullmatch(text))
+    return not text or not (text.isspace() or _FORMULA.match(text) or _SCIENTIFIC_NOTATION.fullmatch(text))

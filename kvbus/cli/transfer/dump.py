@@ -21,7 +21,7 @@ from kvbus.cli.options import (
     FolderOption,
     LevelOption,
 )
-from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, complain, failures_shown, no_key_begins
+from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
@@ -61,14 +61,14 @@ def dump(
     """
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
-    with failures_shown(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
+    with report_errors(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
         begun, count, is_degraded = monotonic(), 0, False
         if not all_keyspaces:
             link.mode()
         keyspaces = sorted(link.keyspaces) if all_keyspaces else [link.keyspace]
-        head, lines = _form(output, all_keyspaces)
+        head, lines = _output_format(output, all_keyspaces)
         wanted = prefix.encode(errors="surrogateescape")
-        with written(output) as target, _progress(link) as reached:
+        with open_output(output) as target, _progress(link) as reached:
             target.write(head)
             for keyspace in keyspaces:
                 level = cl or ("quorum" if link.keyspaces[keyspace]["mode"] == "ap" else None)
@@ -82,15 +82,19 @@ def dump(
                 is_degraded |= entries.degraded
             names = ", ".join(keyspaces)
             if wanted and not count and not is_degraded:
-                complain(no_key_begins(wanted, names, "use --output to name a file and --ks to select a keyspace"))
+                print_stderr(
+                    no_match_message(wanted, names, "use --output to name a file and --ks to select a keyspace")
+                )
                 raise typer.Exit(EXIT_NOT_FOUND)
-        complain(f"{count:,} keys of {names} written in {monotonic() - begun:.1f} s")
+        print_stderr(f"{count:,} keys of {names} written in {monotonic() - begun:.1f} s")
     if is_degraded:
-        complain("degraded: too few replicas answered, so the dump may be incomplete")
+        print_stderr("degraded: too few replicas answered, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)
 
 
-def _form(path: Path | None, names_keyspaces: bool) -> tuple[bytes, Callable[[str, Iterable[ScanEntry]], bytes]]:
+def _output_format(
+    path: Path | None, names_keyspaces: bool
+) -> tuple[bytes, Callable[[str, Iterable[ScanEntry]], bytes]]:
     """Return the file header and the entry encoder. The file name selects CSV or JSON lines."""
     from kvbus.cli.transfer.csv_tables import table_rows
     from kvbus.cli.transfer.records import FIELDS, KEYSPACE, Record, Version, record_line
@@ -108,7 +112,7 @@ def _form(path: Path | None, names_keyspaces: bool) -> tuple[bytes, Callable[[st
 
 
 @contextmanager
-def written(path: Path | None) -> Generator[IO[bytes]]:
+def open_output(path: Path | None) -> Generator[IO[bytes]]:
     """Open the output. A regular file is renamed into place only after it is complete and fsynced.
 
     ``-`` means standard output. A file whose name ends in .gz is compressed.

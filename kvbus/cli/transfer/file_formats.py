@@ -19,7 +19,7 @@ from kvbus.cli.transfer.records import (
     Version,
     decoder,
     key_of,
-    own_name,
+    normalise_name,
     record_of,
     utf8,
     value_of,
@@ -67,12 +67,12 @@ def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[En
         return _table(lines, columns, note)
     if columns != _ANY_TABLE:
         raise ConfigError("the file is JSON, but --key, --value and --skip-others apply only to CSV; omit them")
-    if told[0][0] == "[" or _is_spread(told):
+    if told[0][0] == "[" or _is_single_document(told):
         return _document("".join(text for _, text in lines), note)
     return _json_lines(lines, note)
 
 
-def _is_spread(told: Sequence[str]) -> bool:
+def _is_single_document(told: Sequence[str]) -> bool:
     """Return whether the first object is the only one or spans several lines."""
     if len(told) == 1:
         return True
@@ -165,15 +165,15 @@ def _pairs(found: object) -> Iterable[tuple[str, object]]:
     if not isinstance(found, dict):
         return ()
     members = cast("Mapping[str, object]", found)
-    is_record = any(own_name(name) in FIELDS for name in members) or exported(members, lambda _: None) is not None
+    is_record = any(normalise_name(name) in FIELDS for name in members) or exported(members, lambda _: None) is not None
     return () if is_record else members.items()
 
 
 def _ambiguity(found: object) -> BadRecord | None:
     """Return an error if an object mixes record fields with other names, and so could be a record or a map."""
     names = list(cast("Mapping[str, object]", found)) if isinstance(found, dict) else []
-    fields = [name for name in names if own_name(name) in FIELDS]
-    others = [name for name in names if own_name(name) not in FIELDS]
+    fields = [name for name in names if normalise_name(name) in FIELDS]
+    others = [name for name in names if normalise_name(name) not in FIELDS]
     if not fields or not others:
         return None
     return BadRecord(

@@ -31,13 +31,13 @@ from kvbus.cli.output import (
     EXIT_ERROR,
     EXIT_INTERRUPTED,
     Output,
-    complain,
     exit_code,
-    failures_shown,
     print_json,
+    print_stderr,
+    report_errors,
     say,
 )
-from kvbus.cli.transfer.bulk_writer import Store, Tally
+from kvbus.cli.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from kvbus.client.api.options import WriteOptions
 
 _CHUNK_RECORDS = 4096
-_TOLD = 10
+_MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
 _TABLES = "CSV and text encoding"
 
@@ -104,26 +104,26 @@ def load(
     from kvbus.system.text_files import opened_text
 
     tally, place = Tally(), ks or DEFAULT_KEYSPACE
-    with failures_shown(output), _opened(file) as source, connected(folder, connect, place, "topology") as link:
+    with report_errors(output), _opened(file) as source, connected(folder, connect, place, "topology") as link:
         if ks is not None:
             link.mode()
         begun = monotonic()
         options: WriteOptions = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline_ms}
-        store = Store(lambda: link.client.pipeline(raise_on_error=False), _keyspaces(link), ks, options, tally)
+        store = BulkWriter(lambda: link.client.pipeline(raise_on_error=False), _keyspaces(link), ks, options, tally)
         try:
             # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
             text = opened_text(source, encoding)
             found = entries(text, Columns(key, value, skip_others), _note)
             with _progress(source) as advance:
                 while not tally.stopped and (chunk := list(islice(found, _CHUNK_RECORDS))):
-                    store.take(chunk)
+                    store.write_chunk(chunk)
                     advance()
         except KeyboardInterrupt:
             tally.stopped = _INTERRUPTED
         except ConfigError as error:
             raise ConfigError(f"{'standard input' if file == '-' else file}: {error}") from error
         seconds = monotonic() - begun
-    _tell(tally, seconds, ", ".join(sorted(tally.keyspaces)) or place, output)
+    _print_summary(tally, seconds, ", ".join(sorted(tally.keyspaces)) or place, output)
     if tally.stopped == _INTERRUPTED:
         raise typer.Exit(EXIT_INTERRUPTED)
     if tally.failed or tally.bad_lines:
@@ -133,7 +133,7 @@ def load(
 @cache
 def _note(said: str) -> None:
     """Print a notice only once, even if it applies to every record."""
-    complain(f"kvbus: {said}")
+    print_stderr(f"kvbus: {said}")
 
 
 def _keyspaces(link: Connection) -> dict[str, bool]:
@@ -169,9 +169,9 @@ def _progress(source: BufferedReader) -> Generator[Callable[[], None]]:
         yield lambda: bar.update(task, completed=source.tell() if size is not None else None)
 
 
-def _tell(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
+def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
     rate = round(tally.loaded / seconds) if seconds else 0
-    ended = _ended(tally)
+    ended = _stop_messages(tally)
     if output is Output.JSON:
         print_json(
             {
@@ -187,18 +187,18 @@ def _tell(tally: Tally, seconds: float, keyspace: str, output: Output) -> None:
         return
     say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
     if not (tally.loaded or tally.problems or tally.stopped):
-        complain("kvbus: the file holds no records")
+        print_stderr("kvbus: the file holds no records")
     if tally.degraded:
-        complain(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace's quorum")
-    for problem in tally.problems[:_TOLD]:
-        complain(f"kvbus: {problem}")
-    if len(tally.problems) > _TOLD:
-        complain(f"kvbus: and {len(tally.problems) - _TOLD:,} more; -o json lists all")
+        print_stderr(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace's quorum")
+    for problem in tally.problems[:_MAX_PROBLEMS_SHOWN]:
+        print_stderr(f"kvbus: {problem}")
+    if len(tally.problems) > _MAX_PROBLEMS_SHOWN:
+        print_stderr(f"kvbus: and {len(tally.problems) - _MAX_PROBLEMS_SHOWN:,} more; -o json lists all")
     for line in ended:
-        complain(f"kvbus: {line}")
+        print_stderr(f"kvbus: {line}")
 
 
-def _ended(tally: Tally) -> list[str]:
+def _stop_messages(tally: Tally) -> list[str]:
     """Return the message that reports how far a stopped load got, or nothing if the load completed."""
     if not tally.stopped:
         return []

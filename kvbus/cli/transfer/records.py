@@ -55,7 +55,7 @@ def record_of(given: Mapping[str, object]) -> Record:
     Raises:
         BadRecord: A field is unknown, missing or invalid.
     """
-    fields = given if given.keys() <= KNOWN else _by_own_names(given)
+    fields = given if given.keys() <= KNOWN else _normalise_fields(given)
     key = _data(fields, "key")
     keyspace = fields.get(KEYSPACE)
     if keyspace is not None and (type(keyspace) is not str or not keyspace):
@@ -89,7 +89,7 @@ def record_line(record: Record) -> bytes:
     return json.dumps(fields_of(record), ensure_ascii=False).encode() + b"\n"
 
 
-def own_name(name: str) -> str:
+def normalise_name(name: str) -> str:
     """Normalise a field name, for example from ``TTL ms`` to ``ttl_ms``."""
     return name.strip().lower().replace(" ", "_")
 
@@ -138,8 +138,8 @@ def _add(fields: dict[str, object], name: str, data: bytes, is_kept: Callable[[s
     fields[f"{name}_b64"] = b64encode(data).decode()
 
 
-def _by_own_names(given: Mapping[str, object]) -> Mapping[str, object]:
-    fields = {own_name(name): value for name, value in given.items()}
+def _normalise_fields(given: Mapping[str, object]) -> Mapping[str, object]:
+    fields = {normalise_name(name): value for name, value in given.items()}
     for name in fields:
         if name not in KNOWN:
             raise BadRecord(f"there is no field {name!r}; write {_EXAMPLE}, and add ttl_ms if the value should expire")
@@ -150,7 +150,7 @@ def _by_own_names(given: Mapping[str, object]) -> Mapping[str, object]:
 
 def _sibling(given: object) -> Version:
     if isinstance(given, dict):
-        fields = _by_own_names(cast("Mapping[str, object]", given))
+        fields = _normalise_fields(cast("Mapping[str, object]", given))
         if fields.keys() <= _SIBLING:
             return _version(fields)
     raise BadRecord("a sibling must have a value and may have a ttl_ms")
@@ -158,7 +158,7 @@ def _sibling(given: object) -> Version:
 
 def _version(fields: Mapping[str, object]) -> Version:
     ttl_ms = fields.get("ttl_ms")
-    return Version(_data(fields, "value"), None if ttl_ms is None else _life(ttl_ms))
+    return Version(_data(fields, "value"), None if ttl_ms is None else _parse_ttl(ttl_ms))
 
 
 def _data(fields: Mapping[str, object], name: str) -> bytes:
@@ -174,7 +174,7 @@ def _data(fields: Mapping[str, object], name: str) -> bytes:
     return data
 
 
-def _life(ttl_ms: object) -> int:
+def _parse_ttl(ttl_ms: object) -> int:
     try:
         # A JSON number has one syntax, but a string may use a locale-specific number format.
         text = ttl_ms if isinstance(ttl_ms, Number) else plain_number(ttl_ms) if isinstance(ttl_ms, str) else ""

@@ -21,13 +21,13 @@ from random import getrandbits
 from time import monotonic
 from typing import Any, Self, cast
 
-from kvbus.client.aio.futures import Awaited, Gathered, Gathering, ReplyFuture
+from kvbus.client.aio.futures import BatchOperation, FutureOperation, PendingBatch, ReplyFuture
 from kvbus.client.aio.operations import ASYNC_CLIENT_NAME, AsyncOperations
 from kvbus.client.aio.watch import AsyncWatch, Run
-from kvbus.client.api.batch_errors import given_up
-from kvbus.client.api.member_id import ANYBODY, Expected
+from kvbus.client.api.batch_errors import abort_if_unreachable
+from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify_queues import KeyQueues
-from kvbus.client.api.options import client_terms, to_bytes
+from kvbus.client.api.options import default_params, to_bytes
 from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Change, Source
 from kvbus.client.failures import Unreachable
@@ -35,7 +35,7 @@ from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.replies import Outcome
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
-from kvbus.client.transport.sockets import Wiring
+from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
@@ -83,10 +83,10 @@ class AsyncClient(AsyncOperations):
         deadline_ms: int = 5000,
         routing: Routing = "topology",
         packing: bool = True,
-        expected: Expected = ANYBODY,
+        expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> None:
-        super().__init__(client_terms(keyspace, deadline_ms))
+        super().__init__(default_params(keyspace, deadline_ms))
         self._make_machine = partial(
             ClientMachine, parse_addresses(addresses), routing=routing, packing=packing, expected=expected
         )
@@ -128,7 +128,7 @@ class AsyncClient(AsyncOperations):
     def _connect(self) -> None:
         self._process = os.getpid()
         self._machine = self._make_machine(client_name=ASYNC_CLIENT_NAME, first_home=getrandbits(16))
-        self._wiring = Wiring(self._machine, self._watch, self._unwatch, Credentials(self._key))
+        self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
         self._modifying: KeyQueues[asyncio.Future[None]] = KeyQueues()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._flush_scheduled = False
@@ -164,7 +164,7 @@ class AsyncClient(AsyncOperations):
         """
         watch = AsyncWatch(
             self,
-            self._at,
+            self._connect_to,
             self._terms,
             to_bytes(prefix, "prefix"),
             is_initial=initial,
@@ -173,7 +173,7 @@ class AsyncClient(AsyncOperations):
         return watch.changes()
 
     @asynccontextmanager
-    async def _at(self, source: Source) -> AsyncGenerator[Run]:
+    async def _connect_to(self, source: Source) -> AsyncGenerator[Run]:
         """Yield a function that runs operations on one node over a dedicated connection."""
         async with AsyncClient(
             source.address,
@@ -195,13 +195,13 @@ class AsyncClient(AsyncOperations):
         self._wiring.close()
         self._loop = None
 
-    def _turns(self) -> KeyQueues[asyncio.Future[None]]:
+    def _modify_queues(self) -> KeyQueues[asyncio.Future[None]]:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
         return self._modifying
 
-    def _start(self, operation: Awaited) -> ReplyFuture[Any]:
+    def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
@@ -214,7 +214,7 @@ class AsyncClient(AsyncOperations):
             self._send(loop)
         return future
 
-    async def _gather(self, operations: Sequence[Gathered]) -> list[Outcome]:
+    async def _gather(self, operations: Sequence[BatchOperation]) -> list[Outcome]:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
@@ -225,14 +225,14 @@ class AsyncClient(AsyncOperations):
                 break
             chunk = operations[start : start + _CHUNK]
             future: asyncio.Future[None] = loop.create_future()
-            gathering = Gathering(future, len(chunk))
+            gathering = PendingBatch(future, len(chunk))
             for operation in chunk:
                 operation.gathering = gathering
                 if self._machine.submit(operation):
                     self._send(loop)
             self._schedule_flush(loop)
             await future
-            if not self._closed and given_up(operations, start, start + _CHUNK):
+            if not self._closed and abort_if_unreachable(operations, start, start + _CHUNK):
                 break
         return [cast("Outcome", operation.outcome) for operation in operations]
 
@@ -255,55 +255,55 @@ class AsyncClient(AsyncOperations):
         self._flush_scheduled = False
         if self._closed:
             return
-        self._wiring.follow()
+        self._wiring.reconcile()
         for connection in self._wiring.transmit():
             if connection.readable():
-                self._take_replies(connection)
+                self._read_replies(connection)
         if self._sweep_timer is None and self._machine.busy:
-            self._arm()
+            self._schedule_sweep()
 
     def _send(self, loop: asyncio.AbstractEventLoop) -> None:
         """Send immediately. Replies that are found while sending are read after the caller yields to the loop."""
         for connection in self._wiring.transmit():
             if connection.readable():
-                loop.call_soon(self._look_again, connection)
+                loop.call_soon(self._read_if_open, connection)
 
-    def _look_again(self, connection: Connection) -> None:
+    def _read_if_open(self, connection: Connection) -> None:
         if not connection.socket.closed:
-            self._take_replies(connection)
+            self._read_replies(connection)
 
-    def _take_replies(self, connection: Connection) -> None:
-        self._wiring.take_replies(connection)
-        self._go_on()
+    def _read_replies(self, connection: Connection) -> None:
+        self._wiring.read_replies(connection)
+        self._flush_if_needed()
 
-    def _take_changes(self, connection: Connection) -> None:
+    def _read_events(self, connection: Connection) -> None:
         if connection.socket.closed:
             return
-        self._wiring.take_changes(connection)
-        self._go_on()
+        self._wiring.read_events(connection)
+        self._flush_if_needed()
 
-    def _go_on(self) -> None:
+    def _flush_if_needed(self) -> None:
         if self._loop is not None and (self._machine.sendable or self._machine.links.changed):
             self._schedule_flush(self._loop)
 
     def _sweep(self) -> None:
         self._sweep_timer = None
-        self._wiring.follow()
+        self._wiring.reconcile()
         self._machine.sweep(monotonic())
-        self._go_on()
+        self._flush_if_needed()
         if self._machine.busy:
-            self._arm()
+            self._schedule_sweep()
 
-    def _arm(self) -> None:
+    def _schedule_sweep(self) -> None:
         if self._loop is not None:
-            self._sweep_timer = self._loop.call_later(self._wiring.patience(), self._sweep)
+            self._sweep_timer = self._loop.call_later(self._wiring.poll_timeout(), self._sweep)
 
     def _watch(self, connection: Connection) -> None:
         if self._loop is not None:
-            self._loop.add_reader(connection.socket.fileno(), self._take_replies, connection)
-            self._loop.add_reader(connection.monitor.fileno(), self._take_changes, connection)
+            self._loop.add_reader(connection.socket.fileno(), self._read_replies, connection)
+            self._loop.add_reader(connection.monitor.fileno(), self._read_events, connection)
             # The descriptor is edge-triggered and signals events only after the socket was once found empty.
-            self._loop.call_soon(self._take_changes, connection)
+            self._loop.call_soon(self._read_events, connection)
 
     def _unwatch(self, connection: Connection) -> None:
         if self._loop is not None and not self._loop.is_closed():

@@ -14,7 +14,7 @@ from kvbus.errors import ClientError
 T = TypeVar("T")
 
 
-class _Steps(asyncio.Future[T]):
+class _SteppableFuture(asyncio.Future[T]):
     """A future with the methods that a task uses to drive a coroutine."""
 
     __slots__ = ()
@@ -36,10 +36,10 @@ class _Steps(asyncio.Future[T]):
 
 
 # Typed as Any, because type checkers assume that an object's class never changes.
-_FUTURE_ONLY: Any = _Steps
+_FUTURE_ONLY: Any = _SteppableFuture
 
 
-class ReplyFuture(_Steps[T], Coroutine[Any, Any, T]):
+class ReplyFuture(_SteppableFuture[T], Coroutine[Any, Any, T]):
     """The future of one operation. It is also a coroutine, so ``asyncio.create_task`` and task groups accept it.
 
     ``asyncio.wait`` rejects futures that are also coroutines. Both ``wait`` and ``gather`` hash their arguments before
@@ -57,7 +57,7 @@ class ReplyFuture(_Steps[T], Coroutine[Any, Any, T]):
         return hash(self)
 
 
-class Awaited(Operation):
+class FutureOperation(Operation):
     """An operation that has its own future."""
 
     __slots__ = ("future",)
@@ -75,7 +75,7 @@ class Awaited(Operation):
             return
 
 
-class Gathering:
+class PendingBatch:
     """A batch of operations that share one future, which is resolved when ``left`` reaches zero."""
 
     __slots__ = ("future", "left")
@@ -85,12 +85,12 @@ class Gathering:
         self.left = left
 
 
-class Gathered(Operation):
+class BatchOperation(Operation):
     """An operation that belongs to a batch with a shared future."""
 
     __slots__ = ("gathering",)
 
-    gathering: Gathering
+    gathering: PendingBatch
 
     def settle(self, outcome: Outcome) -> None:
         """Store the outcome, and wake the caller if this was the last operation of the batch."""

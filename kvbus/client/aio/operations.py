@@ -10,19 +10,19 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Self, Unpack, cast
 
-from kvbus.client.aio.futures import Awaited, Gathered, ReplyFuture
+from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture
 from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import Unread
-from kvbus.client.api.modify import Absent, Merge, Modification, new_life, same
+from kvbus.client.api.batch_errors import UnreadErrors
+from kvbus.client.api.modify import Absent, Merge, Modification, checked_ttl, keep_value
 from kvbus.client.api.modify_queues import KeyQueues
 from kvbus.client.api.options import (
-    PLAIN,
+    NO_OPTIONS,
     CasOptions,
     GetOptions,
     IncrementOptions,
     NodeOptions,
     ReadOptions,
-    Terms,
+    RequestParams,
     TouchOptions,
     WriteOptions,
 )
@@ -42,9 +42,9 @@ class AsyncOperations(ABC):
     applied.
     """
 
-    def __init__(self, own: Terms) -> None:
+    def __init__(self, own: RequestParams) -> None:
         self._terms = own
-        self._unread = Unread()
+        self._unread = UnreadErrors()
 
     @abstractmethod
     async def close(self) -> None:
@@ -81,7 +81,7 @@ class AsyncOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.put(Awaited, self._terms, key, value, ctx, options))
+        return self._start(requests.put(FutureOperation, self._terms, key, value, ctx, options))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
         """Read the value of ``key``.
@@ -98,7 +98,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._start(requests.get(Awaited, self._terms, key, options))
+        return self._start(requests.get(FutureOperation, self._terms, key, options))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
         """Delete ``key``.
@@ -118,7 +118,7 @@ class AsyncOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.delete(Awaited, self._terms, key, ctx, options))
+        return self._start(requests.delete(FutureOperation, self._terms, key, ctx, options))
 
     def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
@@ -139,7 +139,7 @@ class AsyncOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.cas(Awaited, self._terms, key, value, rev, options))
+        return self._start(requests.cas(FutureOperation, self._terms, key, value, rev, options))
 
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
@@ -162,7 +162,7 @@ class AsyncOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.incr(Awaited, self._terms, key, by, id, options))
+        return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
 
     async def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
@@ -182,7 +182,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = requests.gets(Gathered, self._terms, keys, options)
+        operations = requests.gets(BatchOperation, self._terms, keys, options)
         return cast("list[GetReply | ClientError]", self._unread.settle(await self._gather(operations), raise_on_error))
 
     async def put_many(
@@ -203,7 +203,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = requests.puts(Gathered, self._terms, items, options)
+        operations = requests.puts(BatchOperation, self._terms, items, options)
         return cast("list[PutReply | ClientError]", self._unread.settle(await self._gather(operations), raise_on_error))
 
     async def delete_many(
@@ -224,7 +224,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = [requests.delete(Gathered, self._terms, key, None, options) for key in keys]
+        operations = [requests.delete(BatchOperation, self._terms, key, None, options) for key in keys]
         return cast("list[PutReply | ClientError]", self._unread.settle(await self._gather(operations), raise_on_error))
 
     async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
@@ -252,17 +252,17 @@ class AsyncOperations(ABC):
             ClientError: The operation failed for another reason.
         """
         change = Modification(self._terms, key, merge, options, random)
-        queues, turn = self._turns(), asyncio.get_running_loop().create_future()
+        queues, turn = self._modify_queues(), asyncio.get_running_loop().create_future()
         try:
             if not queues.join(change.place, turn):
                 begun = monotonic()
-                await asyncio.wait([turn], timeout=change.patience)
+                await asyncio.wait([turn], timeout=change.max_queue_seconds)
                 change.begin(turn.done(), monotonic() - begun)
             while change.reply is None:
                 if change.pause:
                     await asyncio.sleep(change.pause)
-                (outcome,) = await self._gather([change.request(Gathered, monotonic())])
-                change.take(outcome, monotonic())
+                (outcome,) = await self._gather([change.request(BatchOperation, monotonic())])
+                change.on_outcome(outcome, monotonic())
         finally:
             following = queues.leave(change.place, turn)
             if following is not None:
@@ -285,7 +285,7 @@ class AsyncOperations(ABC):
             ClientError: The operation failed, as in :meth:`modify`.
         """
         try:
-            await self.modify(key, same, ttl_ms=new_life(ttl_ms), **options)
+            await self.modify(key, keep_value, ttl_ms=checked_ttl(ttl_ms), **options)
         except Absent:
             return False
         return True
@@ -332,7 +332,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        await self._about_node("ping", PLAIN, options)
+        await self._node_request("ping", NO_OPTIONS, options)
 
     async def hello(self, **options: Unpack[NodeOptions]) -> Fields:
         """Describe one node of the cluster.
@@ -346,7 +346,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return await self._about_node("hello", (("client", ASYNC_CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
+        return await self._node_request("hello", (("client", ASYNC_CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
 
     async def topology(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's view of the topology.
@@ -360,7 +360,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return await self._about_node("topology", PLAIN, options)
+        return await self._node_request("topology", NO_OPTIONS, options)
 
     async def stats(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's statistics.
@@ -374,7 +374,7 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return cast("Fields", (await self._about_node("stats", PLAIN, options)).get("stats", {}))
+        return cast("Fields", (await self._node_request("stats", NO_OPTIONS, options)).get("stats", {}))
 
     async def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
         """Send the administrative request ``admin.OPERATION`` to one node.
@@ -395,25 +395,25 @@ class AsyncOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return await self._about_node(f"admin.{operation}", tuple((fields or {}).items()), options)
+        return await self._node_request(f"admin.{operation}", tuple((fields or {}).items()), options)
 
     async def _pages(self, scan: Scan) -> AsyncGenerator[ScanEntry, None]:
         while not scan.finished:
-            for entry in scan.take(await self._start(scan.next_page(Awaited))):
+            for entry in scan.on_page(await self._start(scan.next_page(FutureOperation))):
                 yield entry
 
-    async def _about_node(self, kind: str, fields: tuple[tuple[str, object], ...], options: NodeOptions) -> Fields:
-        found: Fields = await self._start(requests.about_node(Awaited, self._terms, kind, fields, options))
+    async def _node_request(self, kind: str, fields: tuple[tuple[str, object], ...], options: NodeOptions) -> Fields:
+        found: Fields = await self._start(requests.node_request(FutureOperation, self._terms, kind, fields, options))
         return found
 
     @abstractmethod
-    def _start(self, operation: Awaited) -> ReplyFuture[Any]:
+    def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         """Submit an operation and return its future."""
 
     @abstractmethod
-    async def _gather(self, operations: Sequence[Gathered]) -> list[Outcome]:
+    async def _gather(self, operations: Sequence[BatchOperation]) -> list[Outcome]:
         """Run the operations and return their outcomes in order."""
 
     @abstractmethod
-    def _turns(self) -> KeyQueues[asyncio.Future[None]]:
+    def _modify_queues(self) -> KeyQueues[asyncio.Future[None]]:
         """Return the per-key queues of ``modify`` calls."""

@@ -13,7 +13,7 @@ from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError, RequestTimeout
 
 
-class Unread:
+class UnreadErrors:
     """Holds the first error in a result list that the caller discarded, until the client's ``with`` block exits."""
 
     __slots__ = ("error",)
@@ -31,8 +31,8 @@ class Unread:
             return found
         if raise_on_error:
             raise error
-        replies = Replies(found)
-        replies.watch(error, self)
+        replies = TrackedReplies(found)
+        replies.track(error, self)
         return replies
 
     def raise_error(self) -> None:
@@ -47,7 +47,7 @@ def first_error(found: list[Outcome]) -> ClientError | None:
     return next((outcome for outcome in found if isinstance(outcome, ClientError)), None)
 
 
-def given_up(operations: Sequence[Operation], begin: int, end: int) -> bool:
+def abort_if_unreachable(operations: Sequence[Operation], begin: int, end: int) -> bool:
     """Fail the operations from ``end`` on if all from ``begin`` to ``end`` timed out or were unreachable.
 
     Return whether that was the case. Each chunk of a long batch has the full deadline, so the timeouts would otherwise
@@ -60,17 +60,17 @@ def given_up(operations: Sequence[Operation], begin: int, end: int) -> bool:
     return True
 
 
-class Replies(list[Outcome]):
+class TrackedReplies(list[Outcome]):
     """A list of replies that contains errors. It warns if it is discarded without having been read.
 
     It keeps the constructor of ``list``, because some programs call ``type(x)(...)`` on a list that they receive.
     """
 
     error: ClientError | None = None
-    _unread: Unread
+    _unread: UnreadErrors
     _process: int
 
-    def watch(self, error: ClientError, unread: Unread) -> None:
+    def track(self, error: ClientError, unread: UnreadErrors) -> None:
         """Report ``error`` to ``unread`` if this list is discarded without having been read."""
         self.error, self._unread, self._process = error, unread, os.getpid()
 
@@ -95,13 +95,13 @@ class Replies(list[Outcome]):
         )
 
 
-def _reading(name: str) -> Callable[..., object]:
+def _marking_read(name: str) -> Callable[..., object]:
     """Wrap a ``list`` method that exposes items, so that calling it marks the errors as read."""
     method = cast("Callable[..., object]", getattr(list, name))
 
-    def read(replies: Replies, *arguments: object) -> object:
+    def read(replies: TrackedReplies, *arguments: object) -> object:
         for seen in (replies, *arguments):
-            if isinstance(seen, Replies):
+            if isinstance(seen, TrackedReplies):
                 seen.error = None
         return method(replies, *arguments)
 
@@ -112,4 +112,4 @@ for _name in (
     *("__iter__", "__getitem__", "__reversed__", "__contains__", "__eq__", "__ne__", "__add__", "__repr__"),
     *("copy", "count", "index", "pop"),
 ):
-    setattr(Replies, _name, _reading(_name))
+    setattr(TrackedReplies, _name, _marking_read(_name))

@@ -23,4 +23,4 @@ class MemberId(NamedTuple):
 Expected = Mapping[str, MemberId]
 """The identity of the node that must respond at each address."""
 
-ANYBODY: Expected = MappingProxyType({})
+ANY_MEMBER: Expected = MappingProxyType({})

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvbus.client.api.options import READ_OPTIONS, WRITE_OPTIONS, Terms, terms, to_bytes
-from kvbus.client.api.requests import Asked, Make, Request, Text
+from kvbus.client.api.options import READ_OPTIONS, WRITE_OPTIONS, RequestParams, resolve_params, to_bytes
+from kvbus.client.api.requests import CallerOptions, OperationFactory, Request, Text
 from kvbus.client.failures import Siblings, Unreachable
 from kvbus.client.replies import GetReply, Outcome, PutReply
 from kvbus.errors import BadRequest, ClientError, Conflict, TooManySiblings, Unsupported
@@ -21,9 +21,9 @@ _FIRST_PAUSE = 8
 _MOST_DOUBLINGS = 10
 _PAUSE_SHARE = 1 / 4
 """The maximum backoff, as a fraction of the remaining time."""
-_TURN_SHARE = 9 / 10
+_QUEUE_SHARE = 9 / 10
 """The maximum wait for earlier calls, as a fraction of the deadline. The rest must cover a read and a write."""
-_IMPATIENCE = 8
+_BACKOFF_DECAY = 8
 """The exponent with which the backoff shrinks as the deadline approaches."""
 
 
@@ -31,14 +31,14 @@ class Absent(Exception):
     """The key has no value to keep."""
 
 
-def new_life(ttl_ms: int) -> int:
+def checked_ttl(ttl_ms: int) -> int:
     """Validate the TTL of a ``touch``. None raises ``TypeError``, because ``modify`` would keep the old TTL."""
     if type(ttl_ms) is not int:
         raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
     return ttl_ms
 
 
-def same(found: list[bytes]) -> bytes:
+def keep_value(found: list[bytes]) -> bytes:
     """Return the key's only value unchanged. This is the merge function of ``touch``.
 
     Raises:
@@ -62,14 +62,16 @@ class Modification:
     1.
     """
 
-    def __init__(self, own: Terms, key: object, merge: Merge, asked: Asked, random: Callable[[], float]) -> None:
-        self._writing = terms(own, asked, WRITE_OPTIONS, "modify")
+    def __init__(
+        self, own: RequestParams, key: object, merge: Merge, asked: CallerOptions, random: Callable[[], float]
+    ) -> None:
+        self._writing = resolve_params(own, asked, WRITE_OPTIONS, "modify")
         shared = {name: asked.get(name) for name in ("cl", "deadline_ms", "keyspace")}
-        self._reading = terms(own, shared, READ_OPTIONS, "modify")
-        self._keeps_life = asked.get("ttl_ms") is None
+        self._reading = resolve_params(own, shared, READ_OPTIONS, "modify")
+        self._keeps_ttl = asked.get("ttl_ms") is None
         self._key = to_bytes(key, "key")
         self.place = self._writing.keyspace, self._key
-        self.patience = self._writing.deadline_ms / 1000 * _TURN_SHARE
+        self.max_queue_seconds = self._writing.deadline_ms / 1000 * _QUEUE_SHARE
         self._merge = merge
         self._random = random
         self._found: GetReply | None = None
@@ -94,23 +96,23 @@ class Modification:
             )
         self._waited = self._try_begun = waited
 
-    def request(self, make: Make[Request], now: float) -> Request:
+    def request(self, make: OperationFactory[Request], now: float) -> Request:
         """Return the next request, which is either the read or the write of the merged value."""
         self._asked_at = now
         found, deadline_ms = self._found, self._writing.deadline_ms
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
         left_ms = deadline_ms - int(self._waited * 1000) // step_ms * step_ms
         if found is None:
-            reading = self._reading.beside(_WITH_TTL if self._keeps_life else ())
+            reading = self._reading.with_fields(_WITH_TTL if self._keeps_ttl else ())
             return make("get", reading._replace(deadline_ms=left_ms), self._key, None, None)
         writing = self._writing._replace(deadline_ms=left_ms)
-        if self._keeps_life and found.values and None not in found.ttls_ms:
-            writing = writing.beside((("ttl_ms", max(1, *filter(None, found.ttls_ms))),))
+        if self._keeps_ttl and found.values and None not in found.ttls_ms:
+            writing = writing.with_fields((("ttl_ms", max(1, *filter(None, found.ttls_ms))),))
         if found.rev is None:
             return make("put", writing, self._key, self._value, found.ctx)
-        return make("cas", writing.beside((("rev", found.rev),)), self._key, self._value, None)
+        return make("cas", writing.with_fields((("rev", found.rev),)), self._key, self._value, None)
 
-    def take(self, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, outcome: Outcome, now: float) -> None:
         """Process the outcome of the last request. Exceptions from ``merge`` propagate.
 
         Raises:
@@ -127,16 +129,16 @@ class Modification:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
             self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
         elif isinstance(outcome, Conflict | TooManySiblings):
-            self._begin_again(outcome)
-        elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_life:
+            self._schedule_retry(outcome)
+        elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_ttl:
             # Nodes of older versions reject ``with_ttl``.
-            self._keeps_life = False
+            self._keeps_ttl = False
         elif isinstance(outcome, Unsupported):
             raise Unsupported(f"in modify, {outcome.message}", details=outcome.details)
         elif isinstance(outcome, ClientError):
             raise outcome
 
-    def _begin_again(self, refusal: ClientError) -> None:
+    def _schedule_retry(self, refusal: ClientError) -> None:
         """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""
         self._tries += 1
         took = self._waited - self._try_begun
@@ -151,7 +153,7 @@ class Modification:
             )
         doublings = min(self._tries - 1, _MOST_DOUBLINGS)
         longest = min(took * _FIRST_PAUSE * (1 << doublings), left * _PAUSE_SHARE)
-        self.pause = self._random() * longest * pow(left / deadline, _IMPATIENCE)
+        self.pause = self._random() * longest * pow(left / deadline, _BACKOFF_DECAY)
         self._waited += self.pause
         self._try_begun = self._waited
         self._found = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.client.api.options import Terms
+from kvbus.client.api.options import RequestParams
 from kvbus.client.replies import Outcome
 
 WRITES = frozenset({"put", "delete", "cas", "incr"})
@@ -38,7 +38,7 @@ class Operation:
     def __init__(
         self,
         kind: str,
-        terms: Terms,
+        terms: RequestParams,
         key: bytes | None,
         value: bytes | None = None,
         ctx: bytes | None = None,

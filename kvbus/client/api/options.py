@@ -11,7 +11,7 @@ from kvbus.errors import BadRequest
 Options = tuple[tuple[str, object], ...]
 """Request fields in a fixed order. The tuple is hashable, so that operations can be batched by their options."""
 
-PLAIN: Options = ()
+NO_OPTIONS: Options = ()
 _NUMBERS = (int, float)
 
 
@@ -112,19 +112,21 @@ class NodeOptions(TypedDict, total=False):
     deadline_ms: int | None
 
 
-class Terms(NamedTuple):
+class RequestParams(NamedTuple):
     """The keyspace, the timeout and the additional request fields of one operation."""
 
     keyspace: str
     deadline_ms: int
     options: Options
 
-    def beside(self, fields: Options) -> Terms:
+    def with_fields(self, fields: Options) -> RequestParams:
         """Return these parameters with ``fields`` appended."""
-        return Terms(self.keyspace, self.deadline_ms, (*self.options, *fields)) if fields else self
+        return RequestParams(self.keyspace, self.deadline_ms, (*self.options, *fields)) if fields else self
 
 
-def terms(own: Terms, asked: Mapping[str, object], allowed: frozenset[str], operation: str) -> Terms:
+def resolve_params(
+    own: RequestParams, asked: Mapping[str, object], allowed: frozenset[str], operation: str
+) -> RequestParams:
     """Return the defaults ``own`` combined with the caller's options ``asked``.
 
     ``allowed`` contains the names of the options that ``operation`` accepts.
@@ -158,13 +160,15 @@ def terms(own: Terms, asked: Mapping[str, object], allowed: frozenset[str], oper
         for name, value in sorted(asked.items())
         if value is not None and value is not False and name not in ("keyspace", "deadline_ms")
     ]
-    return Terms(keyspace, deadline_ms, (*own.options, *fields))
+    return RequestParams(keyspace, deadline_ms, (*own.options, *fields))
 
 
-def client_terms(keyspace: str, deadline_ms: int) -> Terms:
+def default_params(keyspace: str, deadline_ms: int) -> RequestParams:
     """Return a client's default request parameters. Invalid arguments raise as in :func:`resolve_params`."""
     # int() lets callers pass the timeout as a float.
-    return terms(Terms(keyspace, int(deadline_ms), PLAIN), {"keyspace": keyspace}, READ_OPTIONS, "Client")
+    return resolve_params(
+        RequestParams(keyspace, int(deadline_ms), NO_OPTIONS), {"keyspace": keyspace}, READ_OPTIONS, "Client"
+    )
 
 
 def bytes_only(value: object, what: str) -> bytes:

@@ -14,9 +14,9 @@ from kvbus.client.api.options import (
     NODE_OPTIONS,
     WRITE_OPTIONS,
     Options,
-    Terms,
+    RequestParams,
     bytes_only,
-    terms,
+    resolve_params,
     to_bytes,
 )
 
@@ -28,54 +28,62 @@ Item = tuple[Text, Text] | tuple[Text, Text, bytes | None]
 
 Items = Iterable[Item] | Mapping[str, Text] | Mapping[bytes, Text]
 
-Asked = Mapping[str, object]
+CallerOptions = Mapping[str, object]
 Request = TypeVar("Request", bound=Operation)
-Make = Callable[[str, Terms, bytes | None, bytes | None, bytes | None], Request]
+OperationFactory = Callable[[str, RequestParams, bytes | None, bytes | None, bytes | None], Request]
 """The constructor of the operation class that a client uses."""
 
 
-def put(make: Make[Request], own: Terms, key: object, value: object, ctx: object, asked: Asked) -> Request:
+def put(
+    make: OperationFactory[Request], own: RequestParams, key: object, value: object, ctx: object, asked: CallerOptions
+) -> Request:
     if asked:
-        own = terms(own, asked, WRITE_OPTIONS, "put")
+        own = resolve_params(own, asked, WRITE_OPTIONS, "put")
     if type(key) is not bytes or type(value) is not bytes:
         key, value = to_bytes(key, "key"), to_bytes(value, "value")
     return make("put", own, key, value, None if ctx is None else bytes_only(ctx, "ctx"))
 
 
-def get(make: Make[Request], own: Terms, key: object, asked: Asked) -> Request:
+def get(make: OperationFactory[Request], own: RequestParams, key: object, asked: CallerOptions) -> Request:
     if asked:
-        own = terms(own, asked, GET_OPTIONS, "get")
+        own = resolve_params(own, asked, GET_OPTIONS, "get")
     return make("get", own, key if type(key) is bytes else to_bytes(key, "key"), None, None)
 
 
-def delete(make: Make[Request], own: Terms, key: object, ctx: object, asked: Asked) -> Request:
+def delete(
+    make: OperationFactory[Request], own: RequestParams, key: object, ctx: object, asked: CallerOptions
+) -> Request:
     if asked:
-        own = terms(own, asked, DELETE_OPTIONS, "delete")
+        own = resolve_params(own, asked, DELETE_OPTIONS, "delete")
     return make("delete", own, to_bytes(key, "key"), None, None if ctx is None else bytes_only(ctx, "ctx"))
 
 
-def cas(make: Make[Request], own: Terms, key: object, value: object, rev: object, asked: Asked) -> Request:
+def cas(
+    make: OperationFactory[Request], own: RequestParams, key: object, value: object, rev: object, asked: CallerOptions
+) -> Request:
     """Build a compare-and-swap. If ``value`` is None, the operation deletes the key."""
-    agreed = terms(own, {**asked, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
+    agreed = resolve_params(own, {**asked, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
     if type(rev) is not int:
         raise TypeError("rev must be an int: the rev of an earlier reply, or 0 for a key that must not exist")
     return make("cas", agreed, to_bytes(key, "key"), None if value is None else to_bytes(value, "value"), None)
 
 
-def incr(make: Make[Request], own: Terms, key: object, by: object, once: object, asked: Asked) -> Request:
+def incr(
+    make: OperationFactory[Request], own: RequestParams, key: object, by: object, once: object, asked: CallerOptions
+) -> Request:
     """Build an increment. ``once`` is its optional idempotency key."""
-    agreed = terms(own, asked, INCREMENT_OPTIONS, "incr") if asked else own
+    agreed = resolve_params(own, asked, INCREMENT_OPTIONS, "incr") if asked else own
     if type(by) is not int:
         raise TypeError(f"by must be an int, not {type(by).__name__}")
     fields: Options = (("by", by),) if by != 1 else ()
     if once is not None:
         fields += (("once", to_bytes(once, "id")),)
-    return make("incr", agreed.beside(fields), to_bytes(key, "key"), None, None)
+    return make("incr", agreed.with_fields(fields), to_bytes(key, "key"), None, None)
 
 
-def puts(make: Make[Request], own: Terms, items: Items, asked: Asked) -> list[Request]:
+def puts(make: OperationFactory[Request], own: RequestParams, items: Items, asked: CallerOptions) -> list[Request]:
     """Return a put for each item, in order."""
-    agreed = terms(own, asked, WRITE_OPTIONS, "put_many") if asked else own
+    agreed = resolve_params(own, asked, WRITE_OPTIONS, "put_many") if asked else own
     if isinstance(items, Mapping):
         items = cast("Mapping[Text, Text]", items).items()
     found = list(items)
@@ -84,13 +92,17 @@ def puts(make: Make[Request], own: Terms, items: Items, asked: Asked) -> list[Re
     return [put(make, agreed, item[0], item[1], item[2] if len(item) > 2 else None, {}) for item in found]
 
 
-def gets(make: Make[Request], own: Terms, keys: Iterable[Text], asked: Asked) -> list[Request]:
+def gets(
+    make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
+) -> list[Request]:
     """Return a get for each key, in order."""
-    agreed = terms(own, asked, GET_OPTIONS, "get_many") if asked else own
+    agreed = resolve_params(own, asked, GET_OPTIONS, "get_many") if asked else own
     return [get(make, agreed, key, {}) for key in keys]
 
 
-def about_node(make: Make[Request], own: Terms, kind: str, fields: Options, asked: Asked) -> Request:
+def node_request(
+    make: OperationFactory[Request], own: RequestParams, kind: str, fields: Options, asked: CallerOptions
+) -> Request:
     """Build a request that has no key, such as ``ping``, ``hello``, ``topology`` or ``stats``."""
-    agreed = terms(own, asked, NODE_OPTIONS, kind) if asked else own
-    return make(kind, agreed.beside(fields), None, None, None)
+    agreed = resolve_params(own, asked, NODE_OPTIONS, kind) if asked else own
+    return make(kind, agreed.with_fields(fields), None, None, None)

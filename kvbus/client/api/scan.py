@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator, Mapping
 from typing import cast
 
-from kvbus.client.api.options import READ_OPTIONS, Options, Terms, terms, to_bytes
-from kvbus.client.api.requests import Make, Request
+from kvbus.client.api.options import READ_OPTIONS, Options, RequestParams, resolve_params, to_bytes
+from kvbus.client.api.requests import OperationFactory, Request
 from kvbus.client.replies import ExpiringEntry, Fields, ScanEntry
 from kvbus.errors import Internal
 
@@ -24,14 +24,14 @@ class Scan:
 
     def __init__(
         self,
-        own: Terms,
+        own: RequestParams,
         prefix: object,
         with_values: bool,
         page_keys: int | None,
         asked: Mapping[str, object],
         with_ttl: bool = False,
     ) -> None:
-        self._terms = terms(own, asked, READ_OPTIONS, "scan") if asked else own
+        self._terms = resolve_params(own, asked, READ_OPTIONS, "scan") if asked else own
         fixed: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
         if with_values:
             fixed["with_values"] = True
@@ -44,12 +44,12 @@ class Scan:
         self.finished = self.degraded = False
         self.receipt: Fields | None = None
 
-    def next_page(self, make: Make[Request]) -> Request:
+    def next_page(self, make: OperationFactory[Request]) -> Request:
         """Return the request for the next page."""
         cursor: Options = () if self._cursor is None else (("cursor", self._cursor),)
-        return make("scan", self._terms.beside((*self._fixed, *cursor)), None, None, None)
+        return make("scan", self._terms.with_fields((*self._fixed, *cursor)), None, None, None)
 
-    def take(self, reply: Fields) -> list[ScanEntry]:
+    def on_page(self, reply: Fields) -> list[ScanEntry]:
         """Return the entries of a page and save its cursor.
 
         Raises:

@@ -17,18 +17,18 @@ from typing import Any, NamedTuple, cast
 from kvbus.client.api import requests
 from kvbus.client.api.member_id import MemberId
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import Options, Terms
-from kvbus.client.api.requests import Make
+from kvbus.client.api.options import Options, RequestParams
+from kvbus.client.api.requests import OperationFactory
 from kvbus.client.replies import Fields, GetReply, Outcome
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.errors import ClientError, Internal
 
-_READ_TOGETHER = 1024
-_MOST_GONE = 65_536
+_READ_BATCH_KEYS = 1024
+_MAX_DELETED_KEYS = 65_536
 """The maximum number of deleted keys whose last delivered context is remembered."""
-_AGAIN_SECONDS = 2.0
+_REREAD_SECONDS = 2.0
 _LONGEST_WAIT_SECONDS = 3.0
-_PATIENCE_MS = 5000
+_POLL_MARGIN_MS = 5000
 """How long after the end of a long poll the request times out. The node's machine may have failed silently."""
 
 Steps = Generator[Sequence[Operation], Sequence[Outcome], None]
@@ -73,7 +73,7 @@ class Source(NamedTuple):
     partitions: tuple[int, ...]
 
 
-def sources(topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str]) -> list[Source]:
+def choose_sources(topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str]) -> list[Source]:
     """Choose a small set of nodes that covers the ``missing`` partitions, avoiding ``shunned`` nodes if possible.
 
     A replica that is being rebalanced is chosen only if there is no other. The leader of a Raft group is preferred,
@@ -125,13 +125,13 @@ def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
     )
 
 
-class Told:
+class WatchState:
     """The state of the watched keys as the caller knows it. ``news`` holds the changes that await delivery."""
 
-    def __init__(self, own: Terms, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
+    def __init__(self, own: RequestParams, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
         self.terms = own
         self.prefix = prefix
-        self.news: list[Change] = []
+        self.pending: list[Change] = []
         self._shift = partition_shift(partitions)
         self._is_older = is_older
         # The context or revision of each existing key, and its number of values.
@@ -144,7 +144,7 @@ class Told:
         wanted, keyspace = set(partitions), self.terms.keyspace
         return {key for key in self._tokens if partition_of(key_hash(keyspace, key), self._shift) in wanted}
 
-    def take(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
+    def record(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
         """Record the state of a key, and queue a change if the state is new and ``tells`` is true.
 
         Return False if the reply is older than the recorded state. This happens when the responding nodes were
@@ -161,14 +161,14 @@ class Told:
             self._gone.pop(key, None)
             if not reply.values:
                 self._gone[key] = reply.ctx or known
-                if len(self._gone) > _MOST_GONE:
+                if len(self._gone) > _MAX_DELETED_KEYS:
                     del self._gone[next(iter(self._gone))]
         if reply.values:
             self._tokens[key] = token
         else:
             del self._tokens[key]
         if tells:
-            self.news.append(Change(key, reply.values, reply.ctx, reply.rev))
+            self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
         return True
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
@@ -179,22 +179,28 @@ class Told:
         return bool(reply.ctx or reply.degraded) and self._is_older(reply.ctx, known)
 
 
-class Following:
+class NodeWatch:
     """Follows the changes on one node. The initial state is delivered only if ``tells_first`` is true."""
 
     def __init__(
-        self, told: Told, source: Source, make: Make[Operation], clock: Callable[[], float], *, tells_first: bool
+        self,
+        told: WatchState,
+        source: Source,
+        make: OperationFactory[Operation],
+        clock: Callable[[], float],
+        *,
+        tells_first: bool,
     ) -> None:
-        self._told = told
+        self._state = told
         self._source = source
         self._make = make
         self._clock = clock
-        self._tells = tells_first
+        self._delivers = tells_first
         self._may_be_older = True
         # A heap of times at which to reread keys, because the node may not report an expiry. Only a key's earliest time
         # is valid.
-        self._looks: list[tuple[float, bytes]] = []
-        self._look_at: dict[bytes, float] = {}
+        self._rereads: list[tuple[float, bytes]] = []
+        self._reread_at: dict[bytes, float] = {}
         self._changed_at = clock()
 
     def steps(self, beat_seconds: float) -> Steps:
@@ -204,15 +210,15 @@ class Following:
             ClientError: The node can no longer serve the watch.
         """
         while True:
-            position = yield from self._compare()
-            self._tells, self._may_be_older = True, False
+            position = yield from self._resync()
+            self._delivers, self._may_be_older = True, False
             yield []
             quiet_since = self._clock()
             while position is not None:
                 quiet_since = max(quiet_since, self._changed_at)
-                until = min([quiet_since + beat_seconds, *(at for at, _ in self._looks[:1])])
+                until = min([quiet_since + beat_seconds, *(at for at, _ in self._rereads[:1])])
                 wait = min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
-                reply = yield from self._ask("position", position, int(wait * 1000))
+                reply = yield from self._request("position", position, int(wait * 1000))
                 position = reply.get("position")
                 yield from self._read([*cast("Sequence[bytes]", reply.get("keys", ())), *self._due()])
                 if position is not None and self._clock() >= max(quiet_since, self._changed_at) + beat_seconds:
@@ -220,13 +226,13 @@ class Following:
                     quiet_since = self._clock()
             self._may_be_older = True
 
-    def _compare(self) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
+    def _resync(self) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
         """Read all keys on the node and all recorded keys that it lacks, and return the position to resume from."""
         position: object = None
         cursor: bytes | None = b""
-        unseen = self._told.keys_in(self._source.partitions)
+        unseen = self._state.keys_in(self._source.partitions)
         while cursor is not None:
-            reply = yield from self._ask("cursor", cursor)
+            reply = yield from self._request("cursor", cursor)
             position = position or reply.get("position")
             keys, cursor = cast("Sequence[bytes]", reply["keys"]), cast("bytes | None", reply["cursor"])
             unseen.difference_update(keys)
@@ -235,47 +241,47 @@ class Following:
         yield from self._read(sorted(unseen))
         return position
 
-    def _ask(
+    def _request(
         self, name: str, value: object, wait_ms: int = 0
     ) -> Generator[Sequence[Operation], Sequence[Outcome], Fields]:
-        told, fields = self._told, (("prefix", self._told.prefix), ("partitions", self._source.partitions))
-        asked = {"deadline_ms": wait_ms + _PATIENCE_MS if name == "position" else told.terms.deadline_ms}
+        told, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
+        asked = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else told.terms.deadline_ms}
         given = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
-        (outcome,) = yield [requests.about_node(self._make, told.terms, "watch", given, asked)]
+        (outcome,) = yield [requests.node_request(self._make, told.terms, "watch", given, asked)]
         if isinstance(outcome, ClientError):
             raise outcome
         if not isinstance(outcome, Mapping):
             raise Internal("the reply to a watch is not a map")
         return outcome
 
-    def _look_again(self, key: bytes, seconds: float) -> None:
+    def _schedule_reread(self, key: bytes, seconds: float) -> None:
         at = self._clock() + seconds
-        if at < self._look_at.get(key, inf):
-            self._look_at[key] = at
-            heappush(self._looks, (at, key))
+        if at < self._reread_at.get(key, inf):
+            self._reread_at[key] = at
+            heappush(self._rereads, (at, key))
 
     def _due(self) -> list[bytes]:
         now, found = self._clock(), list[bytes]()
-        while self._looks and self._looks[0][0] <= now:
-            at, key = heappop(self._looks)
-            if self._look_at.get(key) == at:
-                del self._look_at[key]
+        while self._rereads and self._rereads[0][0] <= now:
+            at, key = heappop(self._rereads)
+            if self._reread_at.get(key) == at:
+                del self._reread_at[key]
                 found.append(key)
         return found
 
     def _read(self, keys: Sequence[bytes]) -> Steps:
         """Read the keys and record their changes."""
-        for start in range(0, len(keys), _READ_TOGETHER):
-            part = keys[start : start + _READ_TOGETHER]
-            outcomes = yield requests.gets(self._make, self._told.terms, part, {"with_ttl": True})
-            count = len(self._told.news)
+        for start in range(0, len(keys), _READ_BATCH_KEYS):
+            part = keys[start : start + _READ_BATCH_KEYS]
+            outcomes = yield requests.gets(self._make, self._state.terms, part, {"with_ttl": True})
+            count = len(self._state.pending)
             for key, outcome in zip(part, outcomes, strict=True):
                 if isinstance(outcome, ClientError):
                     raise outcome
                 reply = cast("GetReply", outcome)
                 if lives := [life for life in reply.ttls_ms if life is not None]:
-                    self._look_again(key, min(lives) / 1000)
-                if not self._told.take(key, reply, tells=self._tells, may_be_older=self._may_be_older):
-                    self._look_again(key, _AGAIN_SECONDS)
-            if len(self._told.news) > count:
+                    self._schedule_reread(key, min(lives) / 1000)
+                if not self._state.record(key, reply, tells=self._delivers, may_be_older=self._may_be_older):
+                    self._schedule_reread(key, _REREAD_SECONDS)
+            if len(self._state.pending) > count:
                 self._changed_at = self._clock()

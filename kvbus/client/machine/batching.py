@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvbus.client.api.operation import PACKED, Operation
-from kvbus.client.api.options import Terms
+from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.wire.cbor import dumps
@@ -21,7 +21,7 @@ FRAME_KEYS = 256
 FRAME_BYTES = 1 << 20
 DEFAULT_DEADLINE_MS = 5000
 
-Shared = tuple[str, Terms, int, float]
+Shared = tuple[str, RequestParams, int, float]
 """The properties that all operations in a frame share: kind, parameters, replica set and deadline."""
 
 

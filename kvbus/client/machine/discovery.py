@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import MalformedReply, Outcome
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -17,19 +17,19 @@ _REFRESH_SECONDS = 30.0
 """The topology is also refreshed periodically, because members can join and leave without causing any error."""
 
 
-class _Question(Operation):
+class _TopologyRequest(Operation):
     __slots__ = ("introduction",)
 
-    def __init__(self, introduction: Introduction) -> None:
-        super().__init__("topology", Terms(DEFAULT_KEYSPACE, _DEADLINE_MS, PLAIN), None)
+    def __init__(self, introduction: TopologyDiscovery) -> None:
+        super().__init__("topology", RequestParams(DEFAULT_KEYSPACE, _DEADLINE_MS, NO_OPTIONS), None)
         self.introduction = introduction
 
     def settle(self, outcome: Outcome) -> None:
         """Pass the outcome to the discovery object instead of storing it."""
-        self.introduction.answered(outcome)
+        self.introduction.on_outcome(outcome)
 
 
-class Introduction:
+class TopologyDiscovery:
     """Requests the topology and keeps the newest routing table.
 
     At most one request is in flight, and requests are at least one second apart.
@@ -46,21 +46,21 @@ class Introduction:
         self._wanted = True
         self._not_before = 0.0
 
-    def ask_again(self) -> None:
+    def request_refresh(self) -> None:
         """Schedule a refresh, which is sent once the minimum interval since the last request has passed."""
         self._wanted = True
 
-    def questions(self, now: float) -> list[Operation]:
+    def due_requests(self, now: float) -> list[Operation]:
         """Return the topology request if one is due. Call this method only when a node is reachable."""
         is_old = self.table is not None and now >= self._not_before + _REFRESH_SECONDS
         if not (self._wanted or is_old) or self._asking or now < self._not_before:
             return []
         self._asking, self._wanted, self._not_before = True, False, now + _PAUSE_SECONDS
-        question = _Question(self)
+        question = _TopologyRequest(self)
         question.deadline = now + _DEADLINE_MS * 0.001
         return [question]
 
-    def answered(self, outcome: Outcome) -> None:
+    def on_outcome(self, outcome: Outcome) -> None:
         """Update the routing table from a reply, or schedule a retry after a transient error."""
         self._asking = False
         if isinstance(outcome, Mapping):

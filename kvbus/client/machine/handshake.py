@@ -24,7 +24,7 @@ _FIRST_PAUSE_SECONDS = 1.0
 _LONGEST_PAUSE_SECONDS = 30.0
 
 
-class _Greeting:
+class _PendingHello:
     """The hello schedule of an unverified connection. The hello is repeated with exponential backoff."""
 
     __slots__ = ("due", "pause", "said_at")
@@ -34,7 +34,7 @@ class _Greeting:
         self.pause = _FIRST_PAUSE_SECONDS
 
 
-class Recognition:
+class Handshakes:
     """Sends a hello on each new connection and verifies the reply.
 
     At an address in ``expected``, only the given node is accepted. At the other ``seeds``, any member of the cluster is
@@ -55,21 +55,21 @@ class Recognition:
         self._expected = expected
         self._members: Mapping[str, MemberId] = {}
         self._node_ids: Mapping[str, str] = {}
-        self._greetings: dict[str, _Greeting] = {}
+        self._greetings: dict[str, _PendingHello] = {}
         # The identities that verified nodes reported, by address.
-        self._told: dict[str, MemberId] = {}
+        self._verified: dict[str, MemberId] = {}
 
     def connected(self, address: str) -> None:
         """Start the handshake on a new connection."""
-        self._greetings[address] = _Greeting()
+        self._greetings[address] = _PendingHello()
         self.is_due = True
 
     def lost(self, address: str) -> None:
         """Forget a lost connection. A different node may respond at this address next time."""
         self._greetings.pop(address, None)
-        self._told.pop(address, None)
+        self._verified.pop(address, None)
 
-    def follow(self, table: RoutingTable) -> dict[str, str]:
+    def apply_topology(self, table: RoutingTable) -> dict[str, str]:
         """Apply the membership in ``table``, and return the reasons to reject nodes that were accepted earlier.
 
         If the membership has changed, the hello is repeated on all unverified connections.
@@ -80,11 +80,11 @@ class Recognition:
         for greeting in self._greetings.values():
             greeting.due = 0.0
             self.is_due = True
-        is_alone = len(self._told) == 1
-        found = {address: self._objection(address, told, is_alone=is_alone) for address, told in self._told.items()}
-        return self._give_up({address: objection for address, objection in found.items() if objection})
+        is_alone = len(self._verified) == 1
+        found = {address: self._mismatch(address, told, is_alone=is_alone) for address, told in self._verified.items()}
+        return self._restart({address: objection for address, objection in found.items() if objection})
 
-    def look(self, now: float) -> None:
+    def check_due(self, now: float) -> None:
         """Set ``is_due`` if a hello must be repeated."""
         self.is_due = self.is_due or any(greeting.due <= now for greeting in self._greetings.values())
 
@@ -101,12 +101,12 @@ class Recognition:
                 found.append((address, dumps(hello), is_again))
         return found
 
-    def said_at(self, address: str) -> float | None:
+    def hello_sent_at(self, address: str) -> float | None:
         """Return when the last hello was sent to ``address``, or None if no handshake is in progress there."""
         greeting = self._greetings.get(address)
         return None if greeting is None else greeting.said_at
 
-    def objection(self, address: str, reply: Fields, *, is_alone: bool) -> str:
+    def verify(self, address: str, reply: Fields, *, is_alone: bool) -> str:
         """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
 
         ``is_alone`` means that no other node is reachable that could confirm a member's new data directory.
@@ -116,26 +116,26 @@ class Recognition:
             self._greetings[address].pause = _FIRST_PAUSE_SECONDS
             return "it is overloaded"
         told = MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
-        objection = self._objection(address, told, is_alone=is_alone)
+        objection = self._mismatch(address, told, is_alone=is_alone)
         if not objection:
             del self._greetings[address]
-            self._told[address] = told
+            self._verified[address] = told
             self._learn_limits(reply)
         return objection
 
-    def settle_on(self, address: str) -> dict[str, str]:
+    def bind_cluster(self, address: str) -> dict[str, str]:
         """Bind the client to the cluster of the node at ``address``, and return the reasons to reject other nodes."""
-        self.cluster = meant = self._told[address].cluster
-        others = {other: told.cluster for other, told in self._told.items() if told.cluster != meant}
-        return self._give_up({other: _other_cluster(cluster, meant) for other, cluster in others.items()})
+        self.cluster = meant = self._verified[address].cluster
+        others = {other: told.cluster for other, told in self._verified.items() if told.cluster != meant}
+        return self._restart({other: _other_cluster(cluster, meant) for other, cluster in others.items()})
 
-    def _give_up(self, objections: dict[str, str]) -> dict[str, str]:
+    def _restart(self, objections: dict[str, str]) -> dict[str, str]:
         for address in objections:
             self.lost(address)
             self.connected(address)
         return objections
 
-    def _objection(self, address: str, told: MemberId, *, is_alone: bool) -> str:
+    def _mismatch(self, address: str, told: MemberId, *, is_alone: bool) -> str:
         is_seed = address in self._seeds
         meant = self._expected.get(address) or (MemberId() if is_seed else self._members.get(address, MemberId()))
         cluster = self.cluster or meant.cluster

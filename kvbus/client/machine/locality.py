@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-_ALIKE_SECONDS = 0.005
+_LOCAL_MARGIN_SECONDS = 0.005
 """Data centres whose round-trip time is within this margin of the lowest also count as local."""
 
 
-class Nearness:
+class Locality:
     """Tracks the local nodes. ``near`` holds their addresses, and is empty if all are local or none is known."""
 
     def __init__(self) -> None:
@@ -20,22 +20,22 @@ class Nearness:
         self._seconds: dict[str, float] = {}
         self._dcs: Mapping[str, str] = {}
 
-    def answered(self, address: str, seconds: float) -> None:
+    def record_round_trip(self, address: str, seconds: float) -> None:
         """Record the round-trip time of a node's hello."""
         self._seconds[address] = seconds
-        self._judge()
+        self._recompute()
 
-    def follow(self, dcs: Mapping[str, str]) -> None:
+    def set_data_centres(self, dcs: Mapping[str, str]) -> None:
         """Update the data centre of each address."""
         self._dcs = dcs
-        self._judge()
+        self._recompute()
 
-    def _judge(self) -> None:
+    def _recompute(self) -> None:
         quickest: dict[str, float] = {}
         for address, dc in self._dcs.items():
             if (seconds := self._seconds.get(address)) is not None:
                 quickest[dc] = min(seconds, quickest.get(dc, seconds))
         least = min(quickest.values(), default=0.0)
-        chosen = [dc for dc, seconds in quickest.items() if seconds <= least + _ALIKE_SECONDS]
+        chosen = [dc for dc, seconds in quickest.items() if seconds <= least + _LOCAL_MARGIN_SECONDS]
         is_all = len(chosen) == len(set(self._dcs.values()))
         self.near = frozenset() if is_all else frozenset(each for each, dc in self._dcs.items() if dc in chosen)

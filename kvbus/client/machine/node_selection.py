@@ -24,18 +24,18 @@ class NodeConnections:
     def __init__(self, seeds: Sequence[str]) -> None:
         self._seeds = tuple(seeds)
         self._states = dict.fromkeys(seeds, LinkState.CONNECTING)
-        self._shunned: dict[str, float] = {}
-        self._overlooked: dict[str, None] = {}
+        self._avoided: dict[str, float] = {}
+        self._unresponsive: dict[str, None] = {}
         self._any_up = False
         self.changed = True
         # The reason why each address has no usable connection.
-        self.troubles: dict[str, str] = {}
+        self.failures: dict[str, str] = {}
         # The nodes that need a new connection, because the current one uses outdated credentials.
         self.outdated: dict[str, None] = {}
         # The local nodes, which are preferred. An empty set means no preference.
         self.near: frozenset[str] = frozenset()
         # The nodes at which authentication failed.
-        self._closed: dict[str, None] = {}
+        self._unauthorized: dict[str, None] = {}
 
     @property
     def addresses(self) -> list[str]:
@@ -48,9 +48,9 @@ class NodeConnections:
         return self._any_up
 
     @property
-    def all_closed(self) -> bool:
+    def all_unauthorized(self) -> bool:
         """Whether authentication failed at every node, so that waiting is pointless."""
-        return len(self._closed) == len(self._states)
+        return len(self._unauthorized) == len(self._states)
 
     def is_up(self, address: str) -> bool:
         return self._states.get(address) is LinkState.UP
@@ -59,27 +59,27 @@ class NodeConnections:
         """Record a connection's state. An address that is no longer in use is ignored."""
         if address in self._states:
             self._states[address] = state
-            self._overlooked.pop(address, None)
-            self._closed.pop(address, None)
+            self._unresponsive.pop(address, None)
+            self._unauthorized.pop(address, None)
             if state is not LinkState.CONNECTING:
-                self.troubles.pop(address, None)
+                self.failures.pop(address, None)
             self._any_up = LinkState.UP in self._states.values()
 
     def fail(self, address: str, reason: str, *, is_refused: bool) -> None:
         """Record why there is no connection. ``is_refused`` means that authentication failed."""
         self.set(address, LinkState.DOWN)
-        self.troubles[address] = reason
+        self.failures[address] = reason
         if is_refused and address in self._states:
-            self._closed[address] = None
+            self._unauthorized[address] = None
 
     def refuse(self, address: str, reason: str) -> None:
         """Mark a connection as unusable because its handshake was not accepted."""
         self.set(address, LinkState.CONNECTED)
-        self.troubles[address] = reason
+        self.failures[address] = reason
 
     def is_refused(self, address: str) -> bool:
         """Return whether ``address`` is connected but its handshake was not accepted."""
-        return self._states.get(address) is LinkState.CONNECTED and address in self.troubles
+        return self._states.get(address) is LinkState.CONNECTED and address in self.failures
 
     def renew(self) -> None:
         """Stop sending on the current connections, and replace each one when its replies have arrived."""
@@ -87,33 +87,33 @@ class NodeConnections:
             self.set(address, LinkState.CONNECTING)
             self.outdated[address] = None
 
-    def overlook(self, address: str) -> None:
+    def mark_unresponsive(self, address: str) -> None:
         """Stop waiting for a peer that accepts connections but does not respond to the hello."""
-        self._overlooked[address] = None
+        self._unresponsive[address] = None
 
     def silent(self) -> str | None:
         """Return an address that accepted a connection but has not responded to the hello, or None."""
         connected = (address for address, state in self._states.items() if state is LinkState.CONNECTED)
-        return next((address for address in connected if address not in self.troubles), None)
+        return next((address for address in connected if address not in self.failures), None)
 
-    def follow(self, members: Iterable[str]) -> list[str]:
+    def set_members(self, members: Iterable[str]) -> list[str]:
         """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
         wanted = dict.fromkeys((*self._seeds, *members))
         dropped = [address for address in self._states if address not in wanted]
         self.changed = self.changed or bool(dropped) or any(address not in self._states for address in wanted)
         self._states = {address: self._states.get(address, LinkState.CONNECTING) for address in wanted}
-        self._closed = {address: None for address in self._closed if address in wanted}
+        self._unauthorized = {address: None for address in self._unauthorized if address in wanted}
         self._any_up = LinkState.UP in self._states.values()
         return dropped
 
-    def shun(self, address: str, until: float) -> None:
+    def avoid(self, address: str, until: float) -> None:
         """Prefer other nodes to ``address`` until the given time."""
-        self._shunned[address] = until
+        self._avoided[address] = until
 
-    def shun_near(self, address: str, until: float) -> None:
+    def avoid_local(self, address: str, until: float) -> None:
         """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
         for each in self.near if address in self.near else (address,):
-            self._shunned[each] = max(until, self._shunned.get(each, until))
+            self._avoided[each] = max(until, self._avoided.get(each, until))
 
     def choose(self, replicas: Sequence[str], place: int, now: float) -> str | None:
         """Return the node for a request, or None if no node is up.
@@ -127,7 +127,7 @@ class NodeConnections:
             choices.insert(0, [address for address in choices[0] if address in self.near])
         for candidates in choices:
             live = [address for address in candidates if everybody.get(address) is LinkState.UP]
-            welcome = [address for address in live if self._shunned.get(address, 0.0) <= now] if self._shunned else live
+            welcome = [address for address in live if self._avoided.get(address, 0.0) <= now] if self._avoided else live
             if welcome:
                 return welcome[place % len(welcome)]
         live = [address for address, state in everybody.items() if state is LinkState.UP]
@@ -137,12 +137,12 @@ class NodeConnections:
         """Return the first reachable address, or None while an earlier address is still connecting."""
         second_choice: str | None = None
         for address, state in self._states.items():
-            if address in self.troubles or address in self._overlooked:
+            if address in self.failures or address in self._unresponsive:
                 continue
             if state in (LinkState.CONNECTING, LinkState.CONNECTED):
                 return second_choice
             if state is LinkState.UP:
-                if self._shunned.get(address, 0.0) <= now:
+                if self._avoided.get(address, 0.0) <= now:
                     return address
                 second_choice = second_choice or address
         return second_choice

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import cast
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import Terms
+from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.batching import FRAME_BYTES, Frame
 from kvbus.core.ordering.per_key_order import KeyOrder
 
@@ -30,7 +30,7 @@ class KeyOrders:
     def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
         """Set the deadlines of new operations and return those that may be sent. The others are queued."""
         begun: list[Operation] = []
-        known: Terms | None = None
+        known: RequestParams | None = None
         order, seconds = KeyOrder[Operation](), 0.0
         under_way = order.open
         for operation in operations:
@@ -44,7 +44,7 @@ class KeyOrders:
             if key is not None:
                 if key not in under_way:
                     under_way[key] = operation.kind
-                elif not order.admits(key, operation.kind):
+                elif not order.try_start(key, operation.kind):
                     order.wait(key, operation)
                     continue
             begun.append(operation)
@@ -56,7 +56,7 @@ class KeyOrders:
             return []
         order = self._orders[operations[0].terms.keyspace]
         begun: list[Operation] = []
-        for key in order.ended(cast("list[bytes]", [operation.key for operation in operations])):
+        for key in order.finish(cast("list[bytes]", [operation.key for operation in operations])):
             first = order.begin(key)
             begun.append(first)
             while (following := order.next(key)) is not None and _are_interchangeable(first, following):
@@ -67,7 +67,7 @@ class KeyOrders:
         """Add queued puts to ``frame`` if they are waiting for a put in it, until the frame is full."""
         first = frame.operations[0]
         order = self._orders.get(first.terms.keyspace)
-        if order is None or not order.anything_waits or first.kind != "put" or first.alone:
+        if order is None or not order.has_waiting or first.kind != "put" or first.alone:
             return
         latest = first.deadline + first.terms.deadline_ms * (0.001 * _DEADLINE_SHARE)
         for key in [operation.key or b"" for operation in frame.operations]:
@@ -79,7 +79,7 @@ class KeyOrders:
                     break
                 frame.add(order.begin(key))
 
-    def take_back(self, operations: Sequence[Operation]) -> list[Operation]:
+    def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
         """Return the operations of a frame that may be resent. Puts after the first on a key are queued again."""
         firsts: dict[bytes | None, Operation] = {}
         for operation in operations:
@@ -88,14 +88,14 @@ class KeyOrders:
             return list(operations)
         for operation in reversed(operations):
             if operation.key is not None and firsts[operation.key] is not operation:
-                self._orders[operation.terms.keyspace].take_back(operation.key, operation)
+                self._orders[operation.terms.keyspace].requeue(operation.key, operation)
         return list(firsts.values())
 
     def overdue(self, now: float) -> list[Operation]:
         """Remove and return the queued operations whose deadline has passed."""
         found: list[Operation] = []
         for order in self._orders.values():
-            if order.anything_waits:
+            if order.has_waiting:
                 late = [(key, operation) for key, operation in order.waiting() if operation.deadline <= now]
                 for key, operation in late:
                     order.withdraw(key, operation)
@@ -104,7 +104,7 @@ class KeyOrders:
 
     def waiting(self) -> int:
         """Return the number of queued operations."""
-        return sum(1 for order in self._orders.values() if order.anything_waits for _ in order.waiting())
+        return sum(1 for order in self._orders.values() if order.has_waiting for _ in order.waiting())
 
 
 def _are_interchangeable(one: Operation, other: Operation) -> bool:

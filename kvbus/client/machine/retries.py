@@ -11,13 +11,13 @@ from kvbus.core.authorization import WITHDRAWN
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge
 
 MAX_TRIES = 4
-SHUN_SECONDS = 1.0
-A_MOMENT_SECONDS = 0.025
+AVOID_SECONDS = 1.0
+BRIEF_AVOID_SECONDS = 0.025
 _TO_CONNECT_SECONDS = 0.2
 """The delay before the last attempt, which leaves time to discover other nodes and connect to them."""
 
 
-class Retries:
+class RetryPolicy:
     """Decides whether to retry definite errors. With ``is_direct``, all requests go to a single node."""
 
     def __init__(self, links: NodeConnections, ask_for_topology: Callable[[], object], *, is_direct: bool) -> None:
@@ -25,7 +25,7 @@ class Retries:
         self._ask_for_topology = ask_for_topology
         self._is_direct = is_direct
 
-    def goes_again(self, operation: Operation, error: ClientError, address: str, crowded: bool, now: float) -> bool:
+    def should_retry(self, operation: Operation, error: ClientError, address: str, crowded: bool, now: float) -> bool:
         """Return whether to retry a failed operation, and set its ``due`` time.
 
         ``crowded`` means that the operation was part of a batch and might succeed on its own.
@@ -40,19 +40,19 @@ class Retries:
             return True
         if isinstance(error, Overloaded):
             operation.due += retry_after_ms(error) * 0.001
-            self._links.shun(address, operation.due)
+            self._links.avoid(address, operation.due)
         elif isinstance(error, ShuttingDown):
-            self._links.shun(address, now + SHUN_SECONDS)
+            self._links.avoid(address, now + AVOID_SECONDS)
             # The node may have left permanently, and it may be the only node that the client knows.
             self._ask_for_topology()
             if operation.tries == MAX_TRIES - 2:
                 operation.due += _TO_CONNECT_SECONDS
         elif isinstance(error, StaleEpoch):
-            self._links.shun(address, now + A_MOMENT_SECONDS)
+            self._links.avoid(address, now + BRIEF_AVOID_SECONDS)
             self._ask_for_topology()
         elif isinstance(error, NoQuorum) and not self._is_direct and not operation.tries:
             # Another node, preferably in another data centre, may reach the replicas that this node cannot.
-            self._links.shun_near(address, now + A_MOMENT_SECONDS)
+            self._links.avoid_local(address, now + BRIEF_AVOID_SECONDS)
         elif error.details.get("cause") == WITHDRAWN:
             self._links.renew()
         else:

@@ -25,18 +25,18 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Literal, NamedTuple
 
-from kvbus.client.api.member_id import ANYBODY, Expected
+from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import WRITES, Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
-from kvbus.client.machine.discovery import Introduction
-from kvbus.client.machine.handshake import HELLO_ID, Recognition
-from kvbus.client.machine.locality import Nearness
+from kvbus.client.machine.discovery import TopologyDiscovery
+from kvbus.client.machine.handshake import HELLO_ID, Handshakes
+from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeConnections
 from kvbus.client.machine.per_key_order import KeyOrders
-from kvbus.client.machine.retries import SHUN_SECONDS, Retries
+from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
 from kvbus.client.machine.routing import ANY_NODE
-from kvbus.client.machine.timeouts import crowded_out, no_answer, timeout, unknown, unreachable
+from kvbus.client.machine.timeouts import no_answer, queue_timeout, timeout, unknown_outcome, unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.errors import (
     ClientError,
@@ -53,8 +53,8 @@ MARGIN_SECONDS = 0.25
 SWEEP_SECONDS = 0.025
 """How often the I/O layer should call ``sweep`` while operations are pending."""
 REQUEST_BYTES = 16 << 20
-MAX_OPEN = 262_144
-MAX_UNANSWERED = 8192
+MAX_PENDING_OPERATIONS = 262_144
+MAX_FRAMES_IN_FLIGHT = 8192
 """The maximum number of frames in flight. A node buffers 16,384 unread replies per client."""
 _FLUSH_OPERATIONS = 16_384
 _HELLO = 0
@@ -100,27 +100,27 @@ class ClientMachine:
         packing: bool = True,
         client_name: str = "kvbus-python",
         first_home: int = 0,
-        expected: Expected = ANYBODY,
+        expected: Expected = ANY_MEMBER,
     ) -> None:
         self.links = NodeConnections(addresses)
         self.unmatched_replies = 0
         self._direct = routing == "direct"
         self._packing = packing
-        self._recognition = Recognition(client_name, addresses, expected)
-        self._nearness = Nearness()
-        self._introduction = None if self._direct else Introduction()
-        self._retries = Retries(self.links, self._ask_for_topology, is_direct=self._direct)
+        self._handshakes = Handshakes(client_name, addresses, expected)
+        self._locality = Locality()
+        self._discovery = None if self._direct else TopologyDiscovery()
+        self._retries = RetryPolicy(self.links, self._ask_for_topology, is_direct=self._direct)
         self._submitted: list[Operation] = []
         self._waiting: list[Operation] = []
-        self._taken_back = 0
+        self._requeued = 0
         self._delayed: list[Operation] = []
         self._orders = KeyOrders()
-        self._open: dict[int, _Request] = {}
+        self._in_flight: dict[int, _Request] = {}
         self._open_operations = 0
         self._next_id = 0
         self._first_home = first_home
         self._first_used: tuple[str, ...] = ()
-        self._enough = FRAME_KEYS
+        self._flush_threshold = FRAME_KEYS
 
     def submit(self, operation: Operation) -> bool:
         """Queue an operation for the next flush. Its outcome is delivered through the operation itself.
@@ -131,48 +131,48 @@ class ClientMachine:
         """
         submitted = self._submitted
         submitted.append(operation)
-        return len(submitted) >= self._enough and not self._waiting
+        return len(submitted) >= self._flush_threshold and not self._waiting
 
     @property
     def busy(self) -> bool:
         """Whether any operation is pending, in which case ``sweep`` must be called."""
-        return bool(self._open or self._waiting or self._delayed or self._submitted)
+        return bool(self._in_flight or self._waiting or self._delayed or self._submitted)
 
     @property
     def sendable(self) -> bool:
         """Whether a flush would send something."""
         is_ready = bool(self._submitted or self._waiting) and self.links.any_up and self._has_room()
-        return is_ready or self._recognition.is_due
+        return is_ready or self._handshakes.is_due
 
     def flush(self, now: float) -> list[Send]:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
         self._admit(now)
         sends: list[Send] = []
-        if self._recognition.is_due:
-            for newcomer, hello, is_again in self._recognition.hellos(now):
+        if self._handshakes.is_due:
+            for newcomer, hello, is_again in self._handshakes.hellos(now):
                 sends.append(Send(newcomer, _HELLO, hello))
                 if is_again:
-                    self.links.overlook(newcomer)
-        if self._introduction is not None and self.links.any_up:
-            self._waiting += self._introduction.questions(now)
+                    self.links.mark_unresponsive(newcomer)
+        if self._discovery is not None and self.links.any_up:
+            self._waiting += self._discovery.due_requests(now)
         if not (self._waiting and self.links.any_up and self._has_room()):
             return sends
-        count = _FLUSH_OPERATIONS if self._packing else MAX_UNANSWERED - len(self._open)
+        count = _FLUSH_OPERATIONS if self._packing else MAX_FRAMES_IN_FLIGHT - len(self._in_flight)
         operations, later = self._waiting[:count], self._waiting[count:]
         kept: list[Operation] = []
-        self._taken_back = 0
+        self._requeued = 0
         homes: dict[int, str | None] = {}
         too_large: list[Operation] = []
-        table = self._introduction.table if self._introduction is not None else None
-        for frame in pack(operations, table, packing=self._packing, batch_keys=self._recognition.batch_keys):
+        table = self._discovery.table if self._discovery is not None else None
+        for frame in pack(operations, table, packing=self._packing, batch_keys=self._handshakes.batch_keys):
             group = frame.group
             if group not in homes:
-                homes[group] = self._home(group, now)
+                homes[group] = self._choose_node(group, now)
             address = homes[group]
-            if address is None or len(self._open) >= MAX_UNANSWERED:
+            if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
                 kept += frame.operations
                 continue
-            self._orders.fill(frame, self._recognition.batch_keys)
+            self._orders.fill(frame, self._handshakes.batch_keys)
             self._next_id += 1
             body = frame.encode(self._next_id, now)
             if len(body) > REQUEST_BYTES:
@@ -180,11 +180,11 @@ class ClientMachine:
                     operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
                 too_large += frame.operations
                 continue
-            self._open[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
+            self._in_flight[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
             self._open_operations += len(frame.operations)
             sends.append(Send(address, self._next_id, body))
         self._waiting = kept + later
-        self._ended_apart(too_large)
+        self._unblock_each(too_large)
         return sends
 
     def received(self, address: str, body: bytes, now: float) -> None:
@@ -195,10 +195,10 @@ class ClientMachine:
             self.unmatched_replies += 1
             return
         request_id = reply.get("id")
-        request = self._open.get(request_id) if isinstance(request_id, int) else None
+        request = self._in_flight.get(request_id) if isinstance(request_id, int) else None
         if request is None or request.address != address or not isinstance(request_id, int):
             if request_id == HELLO_ID:
-                self._recognise(address, reply, now)
+                self._on_hello_reply(address, reply, now)
             else:
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
@@ -214,7 +214,7 @@ class ClientMachine:
         for operation, outcome in zip(operations, found, strict=True):
             if isinstance(outcome, ClientError):
                 crowded = count > 1 and (refused_whole or operation.kind == "get")
-                if self._retries.goes_again(operation, outcome, address, crowded, now):
+                if self._retries.should_retry(operation, outcome, address, crowded, now):
                     again.append(operation)
                     continue
             operation.settle(outcome)
@@ -223,11 +223,11 @@ class ClientMachine:
             kept = dict.fromkeys(again)
             operations = [operation for operation in operations if operation not in kept]
         self._waiting += self._orders.ended(operations)
-        self._learn(now)
+        self._apply_topology(now)
 
     def outdated(self) -> list[str]:
         """Return the addresses that need a new connection and have no request in flight."""
-        asked = {request.address for request in self._open.values()}
+        asked = {request.address for request in self._in_flight.values()}
         return [address for address in self.links.outdated if address not in asked]
 
     def link_changed(self, address: str, state: LinkState, now: float) -> None:
@@ -236,7 +236,7 @@ class ClientMachine:
         if state is not LinkState.CONNECTED:
             self._lost(address, now)
         elif address in self.links.addresses:
-            self._recognition.connected(address)
+            self._handshakes.connected(address)
 
     def link_failed(self, address: str, reason: str, *, is_refused: bool = False) -> None:
         """Record why ``address`` has no connection. ``is_refused`` means that authentication failed."""
@@ -247,48 +247,56 @@ class ClientMachine:
         if request_id == _HELLO:
             return
         request = self._close(request_id)
-        self.links.shun(request.address, now + SWEEP_SECONDS)
-        operations = self._orders.take_back(request.frame.operations)
-        self._waiting[self._taken_back : self._taken_back] = operations
-        self._taken_back += len(operations)
+        self.links.avoid(request.address, now + SWEEP_SECONDS)
+        operations = self._orders.requeue(request.frame.operations)
+        self._waiting[self._requeued : self._requeued] = operations
+        self._requeued += len(operations)
 
     def sweep(self, now: float) -> None:
         """Fail the operations whose deadline has passed."""
         late = now - MARGIN_SECONDS
-        for request_id in [number for number, request in self._open.items() if request.deadline < late]:
+        for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
-            self.links.shun(request.address, now + SHUN_SECONDS)
+            self.links.avoid(request.address, now + AVOID_SECONDS)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
             self._waiting += self._orders.ended(request.frame.operations)
         self._admit(now)
         if self._waiting:
-            self._recognition.look(now)
-            due = inf if self.links.all_closed else now
+            self._handshakes.check_due(now)
+            due = inf if self.links.all_unauthorized else now
             overdue = [operation for operation in self._waiting if operation.deadline <= due]
             self._waiting = [operation for operation in self._waiting if operation.deadline > due]
             for operation in overdue:
-                operation.settle(self._not_taken(operation, now))
-            self._ended_apart(overdue)
+                operation.settle(self._unsent_error(operation, now))
+            self._unblock_each(overdue)
         for operation in self._orders.overdue(now):
-            operation.settle(crowded_out())
+            operation.settle(queue_timeout())
 
     def close(self) -> None:
         """Fail all pending operations. The failure is definite unless the operation is in flight."""
         for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed = [], [], []
-        for request_id in list(self._open):
+        for request_id in list(self._in_flight):
             for operation in self._close(request_id).frame.operations:
-                operation.settle(unknown("the client was closed before the answer came", "client closed"))
+                operation.settle(unknown_outcome("the client was closed before the answer came", "client closed"))
 
     def _admit(self, now: float) -> None:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
         if self._submitted:
             operations, self._submitted = self._submitted, []
-            room = MAX_OPEN - self._open_operations - len(self._waiting) - len(self._delayed) - self._orders.waiting()
+            room = (
+                MAX_PENDING_OPERATIONS
+                - self._open_operations
+                - len(self._waiting)
+                - len(self._delayed)
+                - self._orders.waiting()
+            )
             for operation in operations[max(0, room) :]:
-                operation.settle(Overloaded(f"{MAX_OPEN} operations are in flight; await some before sending more"))
+                operation.settle(
+                    Overloaded(f"{MAX_PENDING_OPERATIONS} operations are in flight; await some before sending more")
+                )
             del operations[max(0, room) :]
             self._waiting += self._orders.begin(operations, now)
         if self._delayed:
@@ -297,90 +305,90 @@ class ClientMachine:
 
     def _has_room(self) -> bool:
         """Return whether an eighth of the in-flight window is free, which makes batching more frames worthwhile."""
-        return len(self._open) <= MAX_UNANSWERED * 7 // 8
+        return len(self._in_flight) <= MAX_FRAMES_IN_FLIGHT * 7 // 8
 
-    def _home(self, group: int, now: float) -> str | None:
-        if self._introduction is None:
+    def _choose_node(self, group: int, now: float) -> str | None:
+        if self._discovery is None:
             address = self.links.first(now)
         else:
-            table = self._introduction.table
+            table = self._discovery.table
             # Until the members are known, use only the first node. Others may belong to a different cluster with the
             # same name.
             replicas = (
                 self._first_used if table is None else table.holders if group == ANY_NODE else table.groups[group]
             )
             address = self.links.choose(replicas, self._first_home + group, now)
-        if address is not None and self._recognition.cluster is None:
+        if address is not None and self._handshakes.cluster is None:
             self._first_used = (address,)
-            self._refuse(self._recognition.settle_on(address))
+            self._refuse(self._handshakes.bind_cluster(address))
         return address
 
     def _close(self, request_id: int) -> _Request:
-        request = self._open.pop(request_id)
+        request = self._in_flight.pop(request_id)
         self._open_operations -= len(request.frame.operations)
         return request
 
-    def _ended_apart(self, operations: Sequence[Operation]) -> None:
+    def _unblock_each(self, operations: Sequence[Operation]) -> None:
         """Unblock the operations that were waiting for ``operations``, which may be in different keyspaces."""
         for operation in operations:
             self._waiting += self._orders.ended([operation])
 
     def _send_again(self, operations: Sequence[Operation], now: float) -> None:
-        for operation in self._orders.take_back(operations):
+        for operation in self._orders.requeue(operations):
             (self._delayed if operation.due > now else self._waiting).append(operation)
 
-    def _not_taken(self, operation: Operation, now: float) -> Outcome:
+    def _unsent_error(self, operation: Operation, now: float) -> Outcome:
         """Return the error for an operation that was never sent."""
-        if not self._has_room() or self._home(ANY_NODE, now) is not None:
-            return crowded_out()
+        if not self._has_room() or self._choose_node(ANY_NODE, now) is not None:
+            return queue_timeout()
         silent = None if self.links.any_up else self.links.silent()
         return unreachable(self.links) if silent is None else no_answer(operation, silent)
 
-    def _recognise(self, address: str, reply: Fields, now: float) -> None:
+    def _on_hello_reply(self, address: str, reply: Fields, now: float) -> None:
         """Process the reply to a hello, and either mark the connection as up or record why it was rejected."""
-        said_at = self._recognition.said_at(address)
+        said_at = self._handshakes.hello_sent_at(address)
         if said_at is None:
             return
-        objection = self._recognition.objection(address, reply, is_alone=not self.links.any_up)
+        objection = self._handshakes.verify(address, reply, is_alone=not self.links.any_up)
         if objection:
             self.links.refuse(address, objection)
             self._ask_for_topology()
         else:
             self.links.set(address, LinkState.UP)
-            self._nearness.answered(address, now - said_at)
-            self.links.near = self._nearness.near
+            self._locality.record_round_trip(address, now - said_at)
+            self.links.near = self._locality.near
 
     def _refuse(self, objections: Mapping[str, str]) -> None:
         for address, objection in objections.items():
             self.links.refuse(address, objection)
 
     def _lost(self, address: str, now: float) -> None:
-        self._recognition.lost(address)
-        lost = [number for number, request in self._open.items() if request.address == address]
+        self._handshakes.lost(address)
+        lost = [number for number, request in self._in_flight.items() if request.address == address]
         if lost:
             self._ask_for_topology()
         for request_id in lost:
             operations = self._close(request_id).frame.operations
             if operations[0].kind in WRITES:
                 for operation in operations:
-                    operation.settle(unknown(f"the connection to {address} was lost", "connection lost"))
+                    operation.settle(unknown_outcome(f"the connection to {address} was lost", "connection lost"))
                 operations = self._orders.ended(operations)
             self._waiting += operations
 
     def _ask_for_topology(self) -> None:
-        if self._introduction is not None:
-            self._introduction.ask_again()
+        if self._discovery is not None:
+            self._discovery.request_refresh()
 
-    def _learn(self, now: float) -> None:
+    def _apply_topology(self, now: float) -> None:
         """Apply a new topology: connect to new members and disconnect from those that have left."""
-        introduction = self._introduction
+        introduction = self._discovery
         if introduction is not None and introduction.fresh is not None:
             table, introduction.fresh = introduction.fresh, None
-            self._enough = FRAME_KEYS * len(table.groups)
-            self._refuse(self._recognition.follow(table))
-            self._nearness.follow(table.dcs)
-            self.links.near = self._nearness.near
+            self._flush_threshold = FRAME_KEYS * len(table.groups)
+            self._refuse(self._handshakes.apply_topology(table))
+            self._locality.set_data_centres(table.dcs)
+            self.links.near = self._locality.near
             # Keep connections with requests in flight, because a node that has left still replies to them.
-            asked = [request.address for request in self._open.values()]
-            for address in self.links.follow((*table.members, *asked)):
+            asked = [request.address for request in self._in_flight.values()]
+            for address in self.links.set_members((*table.members, *asked)):
                 self._lost(address, now)

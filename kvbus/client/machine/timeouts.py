@@ -12,7 +12,7 @@ from kvbus.errors import RequestTimeout, Unauthorized
 def timeout(operation: Operation, address: str) -> Outcome:
     """Return the error for an operation that was sent to ``address`` and timed out."""
     if operation.kind in WRITES:
-        return unknown(f"no answer from {address} within {operation.terms.deadline_ms} ms", "deadline")
+        return unknown_outcome(f"no answer from {address} within {operation.terms.deadline_ms} ms", "deadline")
     return no_answer(operation, address)
 
 
@@ -23,22 +23,22 @@ def no_answer(operation: Operation, address: str) -> Outcome:
     return RequestTimeout(f"{message}; {fix}", details={"cause": "deadline"})
 
 
-def unknown(what: str, cause: str) -> Outcome:
+def unknown_outcome(what: str, cause: str) -> Outcome:
     """Return the error for a write that may have been applied."""
     return RequestTimeout(f"{what}; a write may have been applied, so read the key to check", details={"cause": cause})
 
 
-def crowded_out() -> Outcome:
+def queue_timeout() -> Outcome:
     """Return the error for an operation that timed out in the client's queue."""
     return Unreachable("too many operations were issued before it; issue fewer at a time or set a longer deadline_ms")
 
 
 def unreachable(links: NodeConnections) -> Outcome:
     """Return the error for an operation that could not be sent to any node."""
-    if links.all_closed:
+    if links.all_unauthorized:
         by_reason: dict[str, list[str]] = {}
         for name in links.addresses:
-            by_reason.setdefault(links.troubles[name], []).append(name)
+            by_reason.setdefault(links.failures[name], []).append(name)
         return Unauthorized("; ".join(f"{', '.join(names)}: {why}" for why, names in by_reason.items()))
-    tried = [f"{name} ({links.troubles[name]})" if name in links.troubles else name for name in links.addresses]
+    tried = [f"{name} ({links.failures[name]})" if name in links.failures else name for name in links.addresses]
     return Unreachable(f"none of {', '.join(tried)} could be reached; start a node or give other addresses")

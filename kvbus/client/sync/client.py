@@ -10,18 +10,18 @@ from select import POLLIN, poll
 from time import monotonic, sleep
 from typing import Self
 
-from kvbus.client.api.member_id import ANYBODY, Expected
+from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import WRITES, Operation
-from kvbus.client.api.options import client_terms
+from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Change
 from kvbus.client.machine.state_machine import ClientMachine, Routing
-from kvbus.client.machine.timeouts import unknown
+from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.sync.operations import CLIENT_NAME, BlockingOperations
-from kvbus.client.sync.shared_polling import Call, Turns
+from kvbus.client.sync.shared_polling import Call, SharedPoller
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
-from kvbus.client.transport.sockets import Wiring
+from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
@@ -63,16 +63,16 @@ class Client(BlockingOperations):
         deadline_ms: int = 5000,
         routing: Routing = "topology",
         packing: bool = True,
-        expected: Expected = ANYBODY,
+        expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> None:
-        super().__init__(client_terms(keyspace, deadline_ms), monotonic, sleep, random)
+        super().__init__(default_params(keyspace, deadline_ms), monotonic, sleep, random)
         self._addresses, self._packing, self._expected = parse_addresses(addresses), packing, expected
         self._routing: Routing = routing
         self._key = key
         self._closed = False
         # Keyed by process id. If another thread holds the lock during a fork, the child's copy stays locked forever.
-        self._turns = {os.getpid(): Turns()}
+        self._pollers = {os.getpid(): SharedPoller()}
         self._connect()
 
     @classmethod
@@ -83,7 +83,7 @@ class Client(BlockingOperations):
         deadline_ms: int = 5000,
         routing: Routing = "topology",
         packing: bool = True,
-        expected: Expected = ANYBODY,
+        expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> Self:
         """Open a client from a cluster URL.
@@ -169,7 +169,7 @@ class Client(BlockingOperations):
         self._closed = True
         if os.getpid() != self._process:
             return
-        turns = self._turns[self._process]
+        turns = self._pollers[self._process]
         if turns.is_nested:
             # This is a signal handler. The interrupted call closes the connections.
             return
@@ -180,7 +180,7 @@ class Client(BlockingOperations):
                 self._begin_change(turns)
                 self._wiring.close()
                 self._is_changing = False
-                turns.tell()
+                turns.notify_completed()
         finally:
             # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
@@ -197,13 +197,13 @@ class Client(BlockingOperations):
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = poll()
-        self._takers: dict[int, tuple[Callable[[Connection], None], Connection]] = {}
+        self._handlers: dict[int, tuple[Callable[[Connection], None], Connection]] = {}
         self._opened: list[Connection] = []
-        self._wiring = Wiring(self._machine, self._watch, self._unwatch, Credentials(self._key))
+        self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
 
-    def _begin_change(self, turns: Turns) -> None:
+    def _begin_change(self, turns: SharedPoller) -> None:
         """Mark the start of an update to the client's state. The caller resets ``_is_changing`` afterwards.
 
         If the flag is already set, a signal handler raised an exception during an earlier update, and requests or
@@ -211,11 +211,11 @@ class Client(BlockingOperations):
         unknown outcome.
         """
         if self._is_changing:
-            self._wiring.give_up()
+            self._wiring.abandon()
             self._connect()
-            for operation in turns.under_way():
+            for operation in turns.in_flight():
                 if operation.kind in WRITES:
-                    operation.settle(unknown("a signal handler interrupted the client", "interrupted"))
+                    operation.settle(unknown_outcome("a signal handler interrupted the client", "interrupted"))
                 else:
                     self._machine.submit(operation)
         self._is_changing = True
@@ -223,9 +223,9 @@ class Client(BlockingOperations):
     def _run(self, operations: Sequence[Operation]) -> None:
         """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
         process = os.getpid()
-        turns = self._turns.get(process) or self._turns.setdefault(process, Turns())
+        turns = self._pollers.get(process) or self._pollers.setdefault(process, SharedPoller())
         if turns.is_nested:
-            self._run_apart(operations)
+            self._run_on_new_client(operations)
             return
         call = Call(operations)
         try:
@@ -237,18 +237,18 @@ class Client(BlockingOperations):
                 if self._closed:
                     raise RuntimeError("the client is closed; open a new one")
                 self._begin_change(turns)
-                if turns.leads(call):
+                if turns.try_lead(call):
                     # Process connection events since the last call first, because they affect routing.
-                    self._take(self._poller.poll(0))
+                    self._process_ready(self._poller.poll(0))
                 for operation in operations:
                     self._machine.submit(operation)
-                call.is_under_way = True
+                call.is_submitted = True
                 self._exchange()
                 self._is_changing = False
-                turns.tell()
-            while not call.is_over():
-                if turns.leads(call):
-                    self._advance(turns)
+                turns.notify_completed()
+            while not call.is_complete():
+                if turns.try_lead(call):
+                    self._poll_once(turns)
                 else:
                     call.wait()
         finally:
@@ -256,7 +256,7 @@ class Client(BlockingOperations):
             call.has_ended = True
             turns.leave()
 
-    def _run_apart(self, operations: Sequence[Operation]) -> None:
+    def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
         """Run the operations on a temporary client with separate connections."""
         keyspace, deadline_ms, _ = self._terms
         with Client(
@@ -270,50 +270,50 @@ class Client(BlockingOperations):
         ) as other:
             other._run(operations)
 
-    def _advance(self, turns: Turns) -> None:
+    def _poll_once(self, turns: SharedPoller) -> None:
         """Wait for network events, process them and send any requests that became ready."""
-        ready = self._poller.poll(self._patience_ms)
+        ready = self._poller.poll(self._poll_timeout_ms)
         with turns.lock:
             self._begin_change(turns)
             if self._closed:
                 self._wiring.close()
             else:
-                self._take(ready)
+                self._process_ready(ready)
                 self._exchange()
             self._is_changing = False
-            turns.tell()
+            turns.notify_completed()
 
-    def _take(self, ready: Sequence[tuple[int, int]]) -> None:
+    def _process_ready(self, ready: Sequence[tuple[int, int]]) -> None:
         """Process replies and events on the ready descriptors, and expire overdue operations."""
         for descriptor, _ in ready:
-            if descriptor in self._takers:
-                take, connection = self._takers[descriptor]
+            if descriptor in self._handlers:
+                take, connection = self._handlers[descriptor]
                 take(connection)
         self._machine.sweep(monotonic())
-        self._wiring.follow()
+        self._wiring.reconcile()
         # The descriptor is edge-triggered and signals events only after the socket was once found empty.
         opened, self._opened = self._opened, []
         for connection in opened:
             if not connection.socket.closed:
-                self._wiring.take_changes(connection)
+                self._wiring.read_events(connection)
 
     def _exchange(self) -> None:
         """Send all ready requests and read any replies, since sending can consume a descriptor's read signal."""
         while readable := [connection for connection in self._wiring.transmit() if connection.readable()]:
             for connection in readable:
-                self._wiring.take_replies(connection)
-        self._patience_ms = int(self._wiring.patience() * 1000)
+                self._wiring.read_replies(connection)
+        self._poll_timeout_ms = int(self._wiring.poll_timeout() * 1000)
 
     def _watch(self, connection: Connection) -> None:
         self._opened.append(connection)
         for socket, take in (
-            (connection.socket, self._wiring.take_replies),
-            (connection.monitor, self._wiring.take_changes),
+            (connection.socket, self._wiring.read_replies),
+            (connection.monitor, self._wiring.read_events),
         ):
-            self._takers[socket.fileno()] = (take, connection)
+            self._handlers[socket.fileno()] = (take, connection)
             self._poller.register(socket, POLLIN)
 
     def _unwatch(self, connection: Connection) -> None:
         for socket in (connection.socket, connection.monitor):
-            del self._takers[socket.fileno()]
+            del self._handlers[socket.fileno()]
             self._poller.unregister(socket)

@@ -11,7 +11,7 @@ from kvbus.client.api.modify import Modification
 from kvbus.client.api.modify_queues import KeyQueues
 
 
-class ModifyingThreads:
+class ModifyLocks:
     """The threads of one process that are in ``modify``. Calls on the same key run in arrival order.
 
     A nested call on the same thread, from a merge function or a signal handler, does not wait. Waiting could deadlock,
@@ -25,7 +25,7 @@ class ModifyingThreads:
         self._threads: set[int] = set()
 
     @contextmanager
-    def turn(self, change: Modification, clock: Callable[[], float]) -> Generator[None]:
+    def hold(self, change: Modification, clock: Callable[[], float]) -> Generator[None]:
         """Acquire the key's lock and hold it for the duration of the block.
 
         Raises:
@@ -44,7 +44,7 @@ class ModifyingThreads:
                 has_turn = self._queues.join(change.place, mine)
             if not has_turn:
                 begun = clock()
-                has_turn = mine.acquire(timeout=change.patience)
+                has_turn = mine.acquire(timeout=change.max_queue_seconds)
                 change.begin(has_turn, clock() - begun)
             yield
         finally:

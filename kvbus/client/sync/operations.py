@@ -9,17 +9,17 @@ from types import TracebackType
 from typing import Self, Unpack, cast
 
 from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import Unread, given_up
-from kvbus.client.api.modify import Absent, Merge, Modification, new_life, same
+from kvbus.client.api.batch_errors import UnreadErrors, abort_if_unreachable
+from kvbus.client.api.modify import Absent, Merge, Modification, checked_ttl, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
-    PLAIN,
+    NO_OPTIONS,
     CasOptions,
     GetOptions,
     IncrementOptions,
     NodeOptions,
     ReadOptions,
-    Terms,
+    RequestParams,
     TouchOptions,
     WriteOptions,
 )
@@ -28,7 +28,7 @@ from kvbus.client.api.scan import Entries, Scan
 from kvbus.client.machine.handshake import PROTOCOL_VERSION
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
-from kvbus.client.sync.modify_locks import ModifyingThreads
+from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
 CLIENT_NAME = "kvbus-python/blocking"
@@ -44,13 +44,17 @@ class BlockingOperations(ABC):
     """
 
     def __init__(
-        self, own: Terms, clock: Callable[[], float], pause: Callable[[float], object], random: Callable[[], float]
+        self,
+        own: RequestParams,
+        clock: Callable[[], float],
+        pause: Callable[[float], object],
+        random: Callable[[], float],
     ) -> None:
         self._terms = own
         self._clock, self._pause, self._random = clock, pause, random
-        self._unread = Unread()
+        self._unread = UnreadErrors()
         # Keyed by process id, because a forked child does not have its parent's threads.
-        self._modifying = {os.getpid(): ModifyingThreads()}
+        self._modifying = {os.getpid(): ModifyLocks()}
 
     @abstractmethod
     def close(self) -> None:
@@ -254,13 +258,13 @@ class BlockingOperations(ABC):
         """
         change = Modification(self._terms, key, merge, options, self._random)
         process = os.getpid()
-        threads = self._modifying.get(process) or self._modifying.setdefault(process, ModifyingThreads())
-        with threads.turn(change, self._clock):
+        threads = self._modifying.get(process) or self._modifying.setdefault(process, ModifyLocks())
+        with threads.hold(change, self._clock):
             while change.reply is None:
                 if change.pause:
                     self._pause(change.pause)
                 (outcome,) = self._many([change.request(Operation, self._clock())])
-                change.take(outcome, self._clock())
+                change.on_outcome(outcome, self._clock())
         return change.reply
 
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
@@ -279,7 +283,7 @@ class BlockingOperations(ABC):
             ClientError: The operation failed, as in :meth:`modify`.
         """
         try:
-            self.modify(key, same, ttl_ms=new_life(ttl_ms), **options)
+            self.modify(key, keep_value, ttl_ms=checked_ttl(ttl_ms), **options)
         except Absent:
             return False
         return True
@@ -345,7 +349,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        self._about_node("ping", PLAIN, options)
+        self._node_request("ping", NO_OPTIONS, options)
 
     def hello(self, **options: Unpack[NodeOptions]) -> Fields:
         """Describe one node of the cluster.
@@ -359,7 +363,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._about_node("hello", (("client", CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
+        return self._node_request("hello", (("client", CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
 
     def topology(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's view of the topology.
@@ -373,7 +377,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._about_node("topology", PLAIN, options)
+        return self._node_request("topology", NO_OPTIONS, options)
 
     def stats(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's statistics.
@@ -387,7 +391,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return cast("Fields", self._about_node("stats", PLAIN, options).get("stats", {}))
+        return cast("Fields", self._node_request("stats", NO_OPTIONS, options).get("stats", {}))
 
     def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
         """Send the administrative request ``admin.OPERATION`` to one node.
@@ -408,14 +412,14 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._about_node(f"admin.{operation}", tuple((fields or {}).items()), options)
+        return self._node_request(f"admin.{operation}", tuple((fields or {}).items()), options)
 
     def _pages(self, scan: Scan) -> Generator[ScanEntry]:
         while not scan.finished:
-            yield from scan.take(cast("Fields", self._one(scan.next_page(Operation))))
+            yield from scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
 
-    def _about_node(self, kind: str, fields: tuple[tuple[str, object], ...], options: NodeOptions) -> Fields:
-        return cast("Fields", self._one(requests.about_node(Operation, self._terms, kind, fields, options)))
+    def _node_request(self, kind: str, fields: tuple[tuple[str, object], ...], options: NodeOptions) -> Fields:
+        return cast("Fields", self._one(requests.node_request(Operation, self._terms, kind, fields, options)))
 
     def _one(self, operation: Operation) -> Outcome:
         self._run([operation])
@@ -427,6 +431,6 @@ class BlockingOperations(ABC):
     def _many(self, operations: Sequence[Operation]) -> list[Outcome]:
         for start in range(0, len(operations), _CHUNK):
             self._run(operations[start : start + _CHUNK])
-            if given_up(operations, start, start + _CHUNK):
+            if abort_if_unreachable(operations, start, start + _CHUNK):
                 break
         return [cast("Outcome", operation.outcome) for operation in operations]

@@ -9,25 +9,25 @@ from threading import Lock, get_ident
 
 from kvbus.client.api.operation import Operation
 
-_LOOK_SECONDS = 1.0
+_RECHECK_SECONDS = 1.0
 
 
 class Call:
     """The operations that one thread is waiting for."""
 
-    __slots__ = ("_news", "_operations", "_settled", "_told", "has_ended", "is_under_way")
+    __slots__ = ("_notified", "_operations", "_settled", "_wakeups", "has_ended", "is_submitted")
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
         self._settled = 0
-        self._told = False
-        self._news: SimpleQueue[None] = SimpleQueue()
+        self._notified = False
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
         self.has_ended = False
         """Set by the calling thread when it leaves the call, even after an exception."""
-        self.is_under_way = False
+        self.is_submitted = False
         """Set once all of the operations have been submitted to the state machine."""
 
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether all operations have an outcome. Any thread may call this method."""
         operations, settled = self._operations, self._settled
         while settled < len(operations) and operations[settled].outcome is not None:
@@ -39,23 +39,23 @@ class Call:
         """Return the operations that have no outcome."""
         return [operation for operation in self._operations if operation.outcome is None]
 
-    def tell(self) -> None:
+    def notify_if_complete(self) -> None:
         """Wake the calling thread if all operations have an outcome. The thread is notified only once."""
-        if not self._told and self.is_over():
-            self._told = True
+        if not self._notified and self.is_complete():
+            self._notified = True
             self.wake()
 
     def wake(self) -> None:
         """Wake the calling thread, so that it checks its state again."""
-        self._news.put(None)
+        self._wakeups.put(None)
 
     def wait(self) -> None:
         """Wait for a wake-up. The wait has a timeout, because a signal handler may have interrupted the notifier."""
         with suppress(Empty):
-            self._news.get(timeout=_LOOK_SECONDS)
+            self._wakeups.get(timeout=_RECHECK_SECONDS)
 
 
-class Turns:
+class SharedPoller:
     """The active calls of the threads in one process.
 
     ``lock`` guards the client's state and sockets. No thread waits for the network while it holds the lock. One of the
@@ -87,11 +87,11 @@ class Turns:
                 self._leader = None
         if self._calls and self._leader is None:
             for other in list(self._calls.values()):
-                if not (other.has_ended or other.is_over()):
+                if not (other.has_ended or other.is_complete()):
                     other.wake()
                     break
 
-    def leads(self, call: Call) -> bool:
+    def try_lead(self, call: Call) -> bool:
         """Make ``call`` the leader if there is none, and return whether it is the leader."""
         leader = self._leader
         if leader is None or leader.has_ended:
@@ -100,13 +100,13 @@ class Turns:
                     self._leader = call
         return self._leader is call
 
-    def under_way(self) -> list[Operation]:
+    def in_flight(self) -> list[Operation]:
         """Return the submitted operations that threads are still waiting for. The caller must hold the lock."""
-        calls = [call for call in list(self._calls.values()) if call.is_under_way and not call.has_ended]
+        calls = [call for call in list(self._calls.values()) if call.is_submitted and not call.has_ended]
         return [operation for call in calls for operation in call.unsettled()]
 
-    def tell(self) -> None:
+    def notify_completed(self) -> None:
         """Wake the threads whose operations are all complete."""
         if len(self._calls) > 1:
             for call in list(self._calls.values()):
-                call.tell()
+                call.notify_if_complete()

@@ -10,13 +10,13 @@ from threading import Event, Thread
 
 from kvbus.client.api.watch import Change
 
-_MOST_WAITING = 1000
-_LOOK_SECONDS = 0.1
+_MAX_BUFFERED = 1000
+_POLL_SECONDS = 0.1
 
 
 def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Generator[Change, None, None]:
     """Run ``watch`` in a thread with its own event loop, yield its changes and re-raise its errors."""
-    told: Queue[Change | BaseException] = Queue(_MOST_WAITING)
+    told: Queue[Change | BaseException] = Queue(_MAX_BUFFERED)
     is_over = Event()
 
     async def hand_over(changes: AsyncGenerator[Change, None]) -> None:
@@ -25,7 +25,7 @@ def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Gene
                 try:
                     told.put_nowait(change)
                 except Full:
-                    await asyncio.sleep(_LOOK_SECONDS / 10)
+                    await asyncio.sleep(_POLL_SECONDS / 10)
                 else:
                     break
 
@@ -34,7 +34,7 @@ def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Gene
         handing_over = asyncio.ensure_future(hand_over(changes))
         try:
             while not (is_over.is_set() or handing_over.done()):
-                await asyncio.wait([handing_over], timeout=_LOOK_SECONDS)
+                await asyncio.wait([handing_over], timeout=_POLL_SECONDS)
         finally:
             handing_over.cancel()
             (end,) = await asyncio.gather(handing_over, return_exceptions=True)
@@ -64,6 +64,6 @@ def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Gene
         while thread.is_alive():
             # Drain the queue, because the thread may be blocked on adding an error to it.
             try:
-                told.get(timeout=_LOOK_SECONDS)
+                told.get(timeout=_POLL_SECONDS)
             except Empty:
                 continue

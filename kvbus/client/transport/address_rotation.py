@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from kvbus.client.url import is_name
-from kvbus.system.dns import HostNames
+from kvbus.client.url import has_host_name
+from kvbus.system.dns import Resolver
 
 _QUICK_SECONDS = 0.1
-_PATIENCE_SECONDS = 1.0
+_LOOKUP_TIMEOUT_SECONDS = 1.0
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 1.0
 _LONGEST_REST_SECONDS = 8.0
 
 
-class Attempts:
+class AddressRotation:
     """Tries each address of a disconnected node in turn, with a growing backoff between rounds.
 
     ``is_named`` is true if the address contains a host name. Otherwise there is only one endpoint to try.
     """
 
-    def __init__(self, names: HostNames, address: str, now: float, *, pause: float = 0.0) -> None:
+    def __init__(self, names: Resolver, address: str, now: float, *, pause: float = 0.0) -> None:
         self.address = address
-        self.is_named = is_name(address)
+        self.is_named = has_host_name(address)
         self._names = names
         self._host, _, self._port = address.removeprefix("tcp://").rpartition(":")
         self._begun = now
@@ -36,7 +36,7 @@ class Attempts:
 
     def next(self, now: float) -> str | None:
         """Return the endpoint to connect to now, or None if no attempt is due."""
-        self._endpoints = self._found(now)
+        self._endpoints = self._resolve(now)
         if not (self._tried and self.has_more):
             if now < self._due:
                 return None
@@ -49,23 +49,23 @@ class Attempts:
                 return endpoint
         return None
 
-    def rest(self, now: float, chance: float) -> None:
+    def back_off(self, now: float, chance: float) -> None:
         """Back off for longer after an authentication failure. ``chance``, from 0 to 1, adds jitter."""
         self._pause = min(max(self._pause, _LONGEST_PAUSE_SECONDS) * 2, _LONGEST_REST_SECONDS)
         self._due = now + self._pause * (0.5 + chance / 2)
 
-    def is_quick(self, now: float) -> bool:
+    def is_lookup_recent(self, now: float) -> bool:
         """Return whether the DNS lookup started so recently that it may complete at any moment."""
         return not self._endpoints and now - self._begun < _QUICK_SECONDS
 
-    def trouble(self, now: float) -> str:
+    def failure_reason(self, now: float) -> str:
         """Return why there is no endpoint, or an empty string if there is one or the lookup may still succeed."""
         if self._endpoints:
             return ""
-        no_answer = "the DNS lookup has not completed" if now - self._begun >= _PATIENCE_SECONDS else ""
+        no_answer = "the DNS lookup has not completed" if now - self._begun >= _LOOKUP_TIMEOUT_SECONDS else ""
         return self._names.failure(self._host) or no_answer
 
-    def _found(self, now: float) -> list[str]:
+    def _resolve(self, now: float) -> list[str]:
         if not self.is_named:
             return [self.address]
         self._names.look_up(self._host, now)

@@ -76,7 +76,7 @@ class Connection:
         self.failure: Failure | None = None
         """The reason why the ZeroMQ handshake failed, if the node aborted it."""
         try:
-            credentials.show(socket)
+            credentials.apply_to(socket)
             self.monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILURES)
             socket.connect(endpoint)
         except (zmq.ZMQError, ConfigError):

@@ -21,7 +21,7 @@ import zmq
 
 from kvbus.security.key_files import client_key
 
-_PATIENCE_SECONDS = 2.0
+_PROBE_TIMEOUT_SECONDS = 2.0
 # The signature and the major version. On receiving them, the peer sends its complete greeting.
 _GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03"
 _MECHANISM_AT, _MECHANISM_ENDS = 12, 32
@@ -31,7 +31,7 @@ _HANG_UPS = 3
 
 _UNKNOWN_KEY = "the node does not know this client's key; add it to the nodes' clients.toml"
 _NO_KEY = "the cluster requires credentials; specify a credentials file (key=…, kvbus --key or KVBUS_KEY)"
-_NEEDS_NONE = (
+_NOT_SECURED = (
     "the cluster is not secured; connect without credentials (unset KVBUS_KEY, or key=''), or check the address"
 )
 _OTHER_CLUSTER = (
@@ -63,10 +63,10 @@ class Credentials:
         self._servers = len(client_key(self._path).servers) if self._path is not None else 0
         self._attempts = count()
         self._hang_ups: Counter[str] = Counter()
-        self._spoken: dict[str, str] = {}
-        self._asked: dict[str, Thread] = {}
+        self._mechanisms: dict[str, str] = {}
+        self._probes: dict[str, Thread] = {}
 
-    def show(self, connecting: zmq.Socket[bytes]) -> None:
+    def apply_to(self, connecting: zmq.Socket[bytes]) -> None:
         """Set a socket's CURVE keys. During a rotation of the cluster key, attempts alternate between its keys."""
         if self._path is None:
             return
@@ -76,7 +76,7 @@ class Credentials:
         connecting.setsockopt(zmq.CURVE_SECRETKEY, key.own.secret)
         connecting.setsockopt(zmq.CURVE_SERVERKEY, key.servers[next(self._attempts) % self._servers])
 
-    def refusal(self, endpoint: str, failure: Failure | None) -> str:
+    def diagnose(self, endpoint: str, failure: Failure | None) -> str:
         """Return why authentication failed at ``endpoint``, or an empty string if no reason is known."""
         if failure is Failure.UNKNOWN_KEY:
             return _UNKNOWN_KEY
@@ -84,19 +84,19 @@ class Credentials:
             self._hang_ups.pop(endpoint, None)
             return ""
         self._hang_ups[endpoint] += 1
-        asked = self._asked.get(endpoint)
+        asked = self._probes.get(endpoint)
         if asked is None or not asked.is_alive():
-            asked = self._asked[endpoint] = Thread(target=self._ask, args=[endpoint], daemon=True)
+            asked = self._probes[endpoint] = Thread(target=self._probe, args=[endpoint], daemon=True)
             asked.start()
-        spoken = self._spoken.get(endpoint)
+        spoken = self._mechanisms.get(endpoint)
         if self._path is None:
             return _NO_KEY if spoken == _ENCRYPTED else ""
         if spoken == _ENCRYPTED:
             return _OTHER_CLUSTER if self._hang_ups[endpoint] >= _HANG_UPS * self._servers else ""
-        return _NEEDS_NONE if spoken == _PLAIN else ""
+        return _NOT_SECURED if spoken == _PLAIN else ""
 
-    def _ask(self, endpoint: str) -> None:
-        self._spoken[endpoint] = _mechanism(endpoint)
+    def _probe(self, endpoint: str) -> None:
+        self._mechanisms[endpoint] = _mechanism(endpoint)
 
 
 def _mechanism(endpoint: str) -> str:
@@ -104,7 +104,7 @@ def _mechanism(endpoint: str) -> str:
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     greeting = b""
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _PATIENCE_SECONDS) as connection:
+        with socket.create_connection((host.strip("[]"), int(port)), _PROBE_TIMEOUT_SECONDS) as connection:
             connection.sendall(_GREETING)
             while len(greeting) < _MECHANISM_ENDS and (part := connection.recv(_MECHANISM_ENDS)):
                 greeting += part

@@ -14,11 +14,11 @@ import zmq
 
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine
-from kvbus.client.transport.address_rotation import Attempts
+from kvbus.client.transport.address_rotation import AddressRotation
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.errors import ConfigError
-from kvbus.system.dns import HostNames
+from kvbus.system.dns import Resolver
 
 _QUICK_SECONDS = 0.001
 _RECONNECT_SECONDS = 0.05
@@ -29,7 +29,7 @@ _FILES = 9
 OnConnection = Callable[[Connection], None]
 
 
-def _shortage(files: int) -> str:
+def _descriptor_shortage(files: int) -> str:
     """Return why this process cannot open ``files`` more descriptors, or an empty string if it can.
 
     ZeroMQ does not report this error for a connection, and it aborts the process if a context cannot get a descriptor.
@@ -54,7 +54,7 @@ def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connection
         context.term()
 
 
-def _close_remains(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
+def _close_abandoned(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
     """Close sockets that an exception left in an unknown state. ZeroMQ may block forever on a half-built socket."""
     for connection in connections.values():
         if not connection.socket.closed:
@@ -62,7 +62,7 @@ def _close_remains(context: zmq.Context[zmq.Socket[bytes]], connections: dict[st
     context.destroy(0)
 
 
-class Wiring:
+class SocketPool:
     """One connection per node. ``on_open`` and ``on_close`` let the client poll each connection's descriptors."""
 
     def __init__(
@@ -75,12 +75,12 @@ class Wiring:
         self._on_close = on_close
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._end: finalize[..., Any] | None = None
-        self._names = HostNames(may_wait=True)
+        self._names = Resolver(may_wait=True)
         # The connection attempts for nodes that are not currently reachable.
-        self._attempts: dict[str, Attempts] = {}
-        self._look_at = 0.0
+        self._attempts: dict[str, AddressRotation] = {}
+        self._next_attempt_at = 0.0
 
-    def follow(self) -> None:
+    def reconcile(self) -> None:
         """Open and close connections to match the addresses in the state machine."""
         links = self.machine.links
         if links.changed:
@@ -92,27 +92,31 @@ class Wiring:
                     self._drop(self.connections.pop(address))
             for address in wanted:
                 if address not in self.connections and address not in self._attempts:
-                    self._attempts[address] = Attempts(self._names, address, monotonic())
-            self._look_at = 0.0
+                    self._attempts[address] = AddressRotation(self._names, address, monotonic())
+            self._next_attempt_at = 0.0
         if links.outdated:
             for address in self.machine.outdated():
                 del links.outdated[address]
                 if address in self.connections:
                     self._reconnect(address)
-        if self._attempts and monotonic() >= self._look_at:
+        if self._attempts and monotonic() >= self._next_attempt_at:
             for address, attempts in list(self._attempts.items()):
                 if links.is_up(address):
                     del self._attempts[address]
                 else:
                     self._attempt(attempts)
-            self._look_at = monotonic() + self.patience()
+            self._next_attempt_at = monotonic() + self.poll_timeout()
 
-    def patience(self) -> float:
+    def poll_timeout(self) -> float:
         """Return the poll timeout in seconds. It is short during a DNS lookup, whose completion signals no event."""
         if not self._attempts:
             return SWEEP_SECONDS
         now = monotonic()
-        return _QUICK_SECONDS if any(attempts.is_quick(now) for attempts in self._attempts.values()) else SWEEP_SECONDS
+        return (
+            _QUICK_SECONDS
+            if any(attempts.is_lookup_recent(now) for attempts in self._attempts.values())
+            else SWEEP_SECONDS
+        )
 
     def transmit(self) -> list[Connection]:
         """Send all ready frames, and return every connection on which a send was attempted."""
@@ -124,17 +128,17 @@ class Wiring:
                 self.machine.not_sent(request_id, now)
         return list(used.values())
 
-    def take_replies(self, connection: Connection) -> None:
+    def read_replies(self, connection: Connection) -> None:
         """Pass the replies that have arrived to the state machine."""
         received, address, now = self.machine.received, connection.address, monotonic()
         for body in connection.receive():
             received(address, body, now)
 
-    def take_changes(self, connection: Connection) -> None:
+    def read_events(self, connection: Connection) -> None:
         """Report connection events to the state machine, after the replies that preceded them."""
         address = connection.address
         for state in connection.changes():
-            self.take_replies(connection)
+            self.read_replies(connection)
             if state is LinkState.DOWN:
                 self._reconnect(address)
                 return
@@ -150,38 +154,40 @@ class Wiring:
         if self._end is not None:
             self._end()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Close every socket in the background after an interrupted update, without completing any operation."""
         if self._end is not None and self._end.detach() is not None:
-            Thread(target=_close_remains, args=(self._context, self.connections), daemon=True).start()
+            Thread(target=_close_abandoned, args=(self._context, self.connections), daemon=True).start()
 
     def _reconnect(self, address: str) -> None:
         """Discard a connection, and open a new one when the backoff allows it."""
         lost = self.connections.pop(address)
         self._drop(lost)
-        refusal = self._credentials.refusal(lost.endpoint, lost.failure)
+        refusal = self._credentials.diagnose(lost.endpoint, lost.failure)
         attempts = self._attempts.get(address)
         if attempts is None or self.machine.links.is_up(address):
-            attempts = self._attempts[address] = Attempts(self._names, address, monotonic(), pause=_RECONNECT_SECONDS)
+            attempts = self._attempts[address] = AddressRotation(
+                self._names, address, monotonic(), pause=_RECONNECT_SECONDS
+            )
         self.machine.link_changed(address, LinkState.CONNECTING if attempts.has_more else LinkState.DOWN, monotonic())
-        shortage = _shortage(1)
+        shortage = _descriptor_shortage(1)
         if shortage:
             self.machine.link_failed(address, shortage)
         elif refusal and not attempts.has_more:
             self.machine.link_failed(address, refusal, is_refused=True)
-            attempts.rest(monotonic(), random())
+            attempts.back_off(monotonic(), random())
         self._attempt(attempts)
 
-    def _attempt(self, attempts: Attempts) -> None:
+    def _attempt(self, attempts: AddressRotation) -> None:
         """Connect to a node's next IP address when due. For a host name, also move on from a rejected connection."""
         address, now = attempts.address, monotonic()
         is_connected = address in self.connections
         if is_connected and not (attempts.is_named and self.machine.links.is_refused(address)):
             return
-        trouble = _shortage(_FILES)
+        trouble = _descriptor_shortage(_FILES)
         endpoint = None if trouble else attempts.next(now)
         if endpoint is None:
-            trouble = trouble or attempts.trouble(now)
+            trouble = trouble or attempts.failure_reason(now)
             if trouble and not is_connected:
                 self.machine.link_failed(address, trouble)
             return

@@ -61,7 +61,7 @@ class Rule:
             raise ConfigError("delay needs ms, jitter_ms or both")
 
 
-class FaultyWay:
+class FaultyDirection:
     """One direction of a link with its active rules, at most one of each kind.
 
     ``lost`` counts the dropped frames. Held frames stay in order, so a frame that is due waits for all earlier frames.
@@ -84,7 +84,7 @@ class FaultyWay:
         drop = self.rules.get("drop")
         self.is_cut = PARTITION in self.rules or (drop is not None and drop.chance >= 1.0)
         if self.is_cut:
-            self.forget()
+            self.drop_held()
 
     def heal(self) -> None:
         """Remove all rules and make the held frames due immediately."""
@@ -92,13 +92,13 @@ class FaultyWay:
         self.is_cut = False
         self._held = deque((-inf, frame) for _, frame in self._held)
 
-    def forget(self) -> None:
+    def drop_held(self) -> None:
         """Drop the held frames, as happens when their connection closes."""
         self.lost += len(self._held)
         self.held_bytes = 0
         self._held.clear()
 
-    def take(self, frame: bytes, now: float) -> list[bytes]:
+    def transmit(self, frame: bytes, now: float) -> list[bytes]:
         """Apply the rules to ``frame``, and return the zero, one or two copies that are delivered immediately."""
         drop, duplicate = self.rules.get("drop"), self.rules.get("duplicate")
         if self.is_cut or (drop is not None and self._random.random() < drop.chance):
@@ -112,7 +112,7 @@ class FaultyWay:
             self._hold(frame, due)
         return []
 
-    def arrivals(self, now: float) -> list[bytes]:
+    def pop_due(self, now: float) -> list[bytes]:
         """Remove and return the held frames that are due, in order."""
         held, found = self._held, list[bytes]()
         while held and held[0][0] <= now:

@@ -18,20 +18,20 @@ from collections.abc import Sequence
 
 from kvbus.errors import ConfigError
 
-Way = tuple[str, str]
+LinkDirection = tuple[str, str]
 """One direction of a link, as the names of the sender and the receiver."""
 
-_HOW = 'write sides as "n1 | n2,n3", or one way as "n1 -> n2,n3"'
+_SYNTAX_HINT = 'write sides as "n1 | n2,n3", or one way as "n1 -> n2,n3"'
 
 
-def parted_ways(text: str, names: Sequence[str]) -> list[Way]:
+def parse_partition(text: str, names: Sequence[str]) -> list[LinkDirection]:
     """Return the directions that ``text`` blocks among the nodes ``names``.
 
     Raises:
         ConfigError: The text is malformed, names an unknown node, or separates no nodes.
     """
     if "->" in text:
-        return directed_ways(text, names)
+        return parse_directions(text, names)
     sides = [_members(part, names) for part in text.split("|")]
     if len(sides) == 1:
         sides.append([name for name in names if name not in sides[0]])
@@ -46,11 +46,11 @@ def parted_ways(text: str, names: Sequence[str]) -> list[Way]:
         and not any(sender in side and receiver in side for side in sides)
     ]
     if not ways:
-        raise ConfigError(f"{text!r} does not separate any nodes; {_HOW}")
+        raise ConfigError(f"{text!r} does not separate any nodes; {_SYNTAX_HINT}")
     return ways
 
 
-def directed_ways(text: str, names: Sequence[str]) -> list[Way]:
+def parse_directions(text: str, names: Sequence[str]) -> list[LinkDirection]:
     """Return the directions in a text such as ``"n1 -> n2,n3"``. A ``*`` on either side means all nodes.
 
     Raises:
@@ -58,11 +58,11 @@ def directed_ways(text: str, names: Sequence[str]) -> list[Way]:
     """
     parts = text.split("->")
     if len(parts) != 2:
-        raise ConfigError(f"{text!r} is not a valid direction; {_HOW}")
+        raise ConfigError(f"{text!r} is not a valid direction; {_SYNTAX_HINT}")
     senders, receivers = ([*names] if part.strip() == "*" else _members(part, names) for part in parts)
     ways = [(sender, receiver) for sender in senders for receiver in receivers if sender != receiver]
     if not ways:
-        raise ConfigError(f"{text!r} leads from a node to itself; {_HOW}")
+        raise ConfigError(f"{text!r} leads from a node to itself; {_SYNTAX_HINT}")
     return ways
 
 
@@ -70,7 +70,7 @@ def _members(part: str, names: Sequence[str]) -> list[str]:
     members = list(dict.fromkeys(name.strip() for name in part.split(",")))
     for name in members:
         if not name:
-            raise ConfigError(f"a side names no node; {_HOW}")
+            raise ConfigError(f"a side names no node; {_SYNTAX_HINT}")
         if name not in names:
-            raise ConfigError(f"no node {name!r}; there are: {', '.join(names)}; {_HOW}")
+            raise ConfigError(f"no node {name!r}; there are: {', '.join(names)}; {_SYNTAX_HINT}")
     return members

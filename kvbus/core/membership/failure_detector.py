@@ -47,12 +47,12 @@ class FailureDetector:
         self._round = 0
         self._latest: dict[NodeIndex, Heartbeat] = {}
         # The local round in which each member's heartbeat last increased.
-        self._rose: dict[NodeIndex, int] = {}
+        self._increased_in_round: dict[NodeIndex, int] = {}
         # Each member's known heartbeat at the time its link came up. A new link also shows that it is alive.
-        self._met_at: dict[NodeIndex, Heartbeat] = {}
+        self._heartbeat_at_link_up: dict[NodeIndex, Heartbeat] = {}
         # For each witness, its own heartbeat at the time of its report and the last heartbeat that it saw from each
         # member that it suspects.
-        self._words: dict[NodeIndex, tuple[Heartbeat, dict[NodeIndex, Heartbeat]]] = {}
+        self._suspicions: dict[NodeIndex, tuple[Heartbeat, dict[NodeIndex, Heartbeat]]] = {}
 
     def begin_round(self, own: Heartbeat, linked: int) -> None:
         """Start the next round with this node's ``own`` heartbeat. ``linked`` is a bit mask of the connected nodes.
@@ -63,12 +63,12 @@ class FailureDetector:
         self._latest[self._me] = own
         for member in range(linked.bit_length()):
             if linked >> member & 1 and member not in self._latest:
-                self._rose[NodeIndex(member)] = self._round
+                self._increased_in_round[NodeIndex(member)] = self._round
 
-    def met(self, member: NodeIndex) -> None:
+    def record_link_up(self, member: NodeIndex) -> None:
         """Record that a link to ``member`` has come up, and disregard the heartbeats that it missed earlier."""
-        self._rose[member] = self._round
-        self._met_at[member] = self.heartbeat(member)
+        self._increased_in_round[member] = self._round
+        self._heartbeat_at_link_up[member] = self.heartbeat(member)
 
     def heartbeat(self, member: NodeIndex) -> Heartbeat:
         """Return the highest known heartbeat of ``member``."""
@@ -76,29 +76,29 @@ class FailureDetector:
 
     def suspects(self, member: NodeIndex) -> bool:
         """Return whether this node itself suspects ``member``."""
-        return member != self._me and self._round - self._rose.get(member, 0) >= SUSPECT_ROUNDS
+        return member != self._me and self._round - self._increased_in_round.get(member, 0) >= SUSPECT_ROUNDS
 
-    def take(self, sender: NodeIndex, heartbeats: Sequence[Heartbeat], suspected: int) -> None:
+    def merge(self, sender: NodeIndex, heartbeats: Sequence[Heartbeat], suspected: int) -> None:
         """Merge a digest from ``sender``: its heartbeats by short id, and a bit mask of the members it suspects."""
         latest = self._latest
         for index, heartbeat in enumerate(heartbeats):
             member = NodeIndex(index)
             if heartbeat > latest.get(member, UNHEARD) and member != self._me:
                 latest[member] = heartbeat
-                self._rose[member] = self._round
+                self._increased_in_round[member] = self._round
         said_at = heartbeats[sender]
-        if sender not in self._words or said_at >= self._words[sender][0]:
+        if sender not in self._suspicions or said_at >= self._suspicions[sender][0]:
             word = {NodeIndex(i): heartbeats[i] for i in range(suspected.bit_length()) if suspected >> i & 1}
-            self._words[sender] = said_at, word
+            self._suspicions[sender] = said_at, word
 
     def verdict(self, member: NodeIndex) -> Verdict:
         """Return the status of ``member``, ignoring the reports of witnesses that this node suspects."""
         known = self.heartbeat(member)
-        if member == self._me or (self._met_at.get(member) == known and not self.suspects(member)):
+        if member == self._me or (self._heartbeat_at_link_up.get(member) == known and not self.suspects(member)):
             return Verdict("up", ())
         witnesses = [
             witness
-            for witness, (_, word) in self._words.items()
+            for witness, (_, word) in self._suspicions.items()
             if word.get(member) == known and not self.suspects(witness)
         ]
         if self.suspects(member):

@@ -59,10 +59,10 @@ class Gossip:
                 dropped += 1
                 continue
             if digest.sender != self._me:
-                self._detector.take(digest.sender, digest.heartbeats, digest.suspected)
+                self._detector.merge(digest.sender, digest.heartbeats, digest.suspected)
         return dropped
 
-    def spread(self, topology: Topology, linked: int) -> list[tuple[bytes, bytes]]:
+    def run_round(self, topology: Topology, linked: int) -> list[tuple[bytes, bytes]]:
         """Run one gossip round, and return the name of each receiver with the encoded digest.
 
         ``linked`` is a bit mask of the nodes that are connected to this one.
@@ -77,9 +77,9 @@ class Gossip:
         frame = self._encode(Digest(self._me, [detector.heartbeat(member) for member in members], suspected))
         return [(topology.members[receiver].name.encode(), frame) for receiver in receivers]
 
-    def met(self, member: NodeIndex) -> None:
+    def record_link_up(self, member: NodeIndex) -> None:
         """Record that a link to ``member`` has come up, or that the member has just joined."""
-        self._detector.met(member)
+        self._detector.record_link_up(member)
 
     def verdicts(self, topology: Topology) -> dict[NodeIndex, Verdict]:
         """Return the failure detector's status for each member."""

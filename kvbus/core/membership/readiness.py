@@ -48,7 +48,7 @@ class Readiness:
         # Once this is True, a peer that cannot connect is at fault itself, and must not make this node unready.
         self.is_address_confirmed = False
 
-    def take(self, tick: Tick) -> None:
+    def record_handshakes(self, tick: Tick) -> None:
         """Record the handshakes of a tick.
 
         Peers repeat ``is_filling`` on every new link. It is removed from all ticks but the first, because a repeated

@@ -16,11 +16,11 @@ from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.errors import Overloaded
 
-_MOST_CLIENTS = 1024
+_MAX_CLIENTS = 1024
 """At this number of clients, the entries of clients without operations in flight are evicted."""
-_TOGETHER_OPERATIONS, _TOGETHER_BYTES = 256, 64 << 10
+_MAX_BATCH_OPERATIONS, _MAX_BATCH_BYTES = 256, 64 << 10
 """The limits for operations that start together on one key, which must fit into one peer frame."""
-_LOOK_SECONDS = 0.01
+_EXPIRY_CHECK_SECONDS = 0.01
 _WAIT_SHARE = 0.75
 """An operation that has waited for this fraction of its deadline is rejected, because it would time out."""
 _STEPS_OF_DEADLINE = 16
@@ -42,14 +42,14 @@ class HeldOperations:
         # The arrival time of each waiting operation. Those that arrived after the last step have no time yet.
         self._since: dict[RequestColumns, float] = {}
         self._fresh: list[RequestColumns] = []
-        self._look_at = inf
+        self._check_at = inf
 
-    def admits(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
+    def try_start(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
         """Mark ``call`` as in flight and return True if all of it can start now. Otherwise use :meth:`hold`."""
         client = (call.origin[0], keyspace)
         order = self._orders.get(client)
         if order is None:
-            if len(self._orders) >= _MOST_CLIENTS:
+            if len(self._orders) >= _MAX_CLIENTS:
                 self._orders = {name: each for name, each in self._orders.items() if each.open}
             order = self._orders[client] = KeyOrder()
         call.order = order
@@ -83,7 +83,7 @@ class HeldOperations:
             places.setdefault(key, []).append(index)
         begun: list[bytes] = []
         for key, indices in places.items():
-            if call.order.admits(key, columns.kind):
+            if call.order.try_start(key, columns.kind):
                 begun.append(key)
             else:
                 part = columns.select(indices)
@@ -92,22 +92,22 @@ class HeldOperations:
         call.keys = begun
         return columns.select(sorted(index for key in begun for index in places[key]))
 
-    def look(self, now: float, out: Effects) -> None:
+    def expire(self, now: float, out: Effects) -> None:
         """Reject the operations that have waited too long."""
         if self._fresh:
             self._since.update(dict.fromkeys(self._fresh, now))
-            self._look_at = min(self._look_at, *(_give_up_at(part, now) for part in self._fresh))
+            self._check_at = min(self._check_at, *(_expires_at(part, now) for part in self._fresh))
             self._fresh = []
-        if now >= self._look_at:
+        if now >= self._check_at:
             for part, since in list(self._since.items()):
-                if now >= _give_up_at(part, since):
-                    self._refuse(part, out)
-            earliest = min((_give_up_at(part, since) for part, since in self._since.items()), default=inf)
-            self._look_at = max(earliest, now + _LOOK_SECONDS)
+                if now >= _expires_at(part, since):
+                    self._reject(part, out)
+            earliest = min((_expires_at(part, since) for part, since in self._since.items()), default=inf)
+            self._check_at = max(earliest, now + _EXPIRY_CHECK_SECONDS)
         if self._since:
-            out.wake(self._look_at)
+            out.wake(self._check_at)
 
-    def next(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
+    def release(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
         """Return the operations that can start now that the calls ``answered`` are complete."""
         found: dict[tuple[str, str, Options], RequestColumns] = {}
         alone: list[RequestColumns] = []
@@ -116,7 +116,7 @@ class HeldOperations:
             if order is None:
                 continue
             call.order = None
-            for key in order.ended(call.keys):
+            for key in order.finish(call.keys):
                 for part in self._begin(order, key, now):
                     if part.options.explain:
                         alone.append(part)
@@ -132,8 +132,8 @@ class HeldOperations:
         """Start the first waiting operation on ``key`` and the following ones that can be batched with it."""
         begun: list[RequestColumns] = []
         size = 0
-        while (part := order.next(key)) is not None and len(begun) < _TOGETHER_OPERATIONS and size < _TOGETHER_BYTES:
-            options = _less_the_wait(part.options, now - self._since.get(part, now))
+        while (part := order.next(key)) is not None and len(begun) < _MAX_BATCH_OPERATIONS and size < _MAX_BATCH_BYTES:
+            options = _deduct_wait(part.options, now - self._since.get(part, now))
             if begun and (part.kind != begun[0].kind or (part.kind != "get" and options != begun[0].options)):
                 break
             order.begin(key)
@@ -144,7 +144,7 @@ class HeldOperations:
             begun.append(part)
         return begun
 
-    def _refuse(self, part: RequestColumns, out: Effects) -> None:
+    def _reject(self, part: RequestColumns, out: Effects) -> None:
         del self._since[part]
         call = part.calls[0]
         assert call.order is not None
@@ -158,11 +158,11 @@ class HeldOperations:
             out.reply(call)
 
 
-def _give_up_at(part: RequestColumns, since: float) -> float:
+def _expires_at(part: RequestColumns, since: float) -> float:
     return since + part.options.deadline_ms * (_WAIT_SHARE / 1000)
 
 
-def _less_the_wait(options: Options, seconds: float) -> Options:
+def _deduct_wait(options: Options, seconds: float) -> Options:
     """Subtract the waiting time from the deadline, so that waiting does not postpone the timeout."""
     step_ms = options.deadline_ms / _STEPS_OF_DEADLINE
     left_ms = options.deadline_ms - ceil(seconds * 1000 / DEADLINE_SHARE / step_ms) * step_ms

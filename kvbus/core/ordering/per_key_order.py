@@ -32,11 +32,11 @@ class KeyOrder(Generic[Item]):
         self._behind: dict[bytes, deque[Item]] = {}
 
     @property
-    def anything_waits(self) -> bool:
+    def has_waiting(self) -> bool:
         """Whether any operation waits for another one."""
         return bool(self._behind)
 
-    def admits(self, key: bytes, kind: str) -> bool:
+    def try_start(self, key: bytes, kind: str) -> bool:
         """Return whether an operation can start immediately, and mark it as in flight if it can."""
         before = self.open.get(key)
         if before is None:
@@ -51,7 +51,7 @@ class KeyOrder(Generic[Item]):
         """Add ``item`` to the end of the queue for ``key``."""
         self._behind.setdefault(key, deque()).append(item)
 
-    def ended(self, keys: Sequence[bytes]) -> Sequence[bytes]:
+    def finish(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Record that one operation on each of ``keys`` has finished, and return the keys whose next one must start."""
         under_way, beside, behind = self.open, self._beside, self._behind
         if not beside and not behind:
@@ -64,7 +64,7 @@ class KeyOrder(Generic[Item]):
         due: list[bytes] = []
         for key in keys:
             if beside and key in beside:
-                self._end_beside(key)
+                self._finish_concurrent(key)
             else:
                 del under_way[key]
                 if behind and key in behind:
@@ -88,9 +88,9 @@ class KeyOrder(Generic[Item]):
             self.open[key] = item.kind
         return item
 
-    def take_back(self, key: bytes, item: Item) -> None:
+    def requeue(self, key: bytes, item: Item) -> None:
         """Return ``item``, which was in flight alongside other operations, to the front of the queue."""
-        self._end_beside(key)
+        self._finish_concurrent(key)
         self._behind.setdefault(key, deque()).appendleft(item)
 
     def waiting(self) -> Iterator[tuple[bytes, Item]]:
@@ -106,7 +106,7 @@ class KeyOrder(Generic[Item]):
         if not queue:
             del self._behind[key]
 
-    def _end_beside(self, key: bytes) -> None:
+    def _finish_concurrent(self, key: bytes) -> None:
         self._beside[key] -= 1
         if not self._beside[key]:
             del self._beside[key]

@@ -19,7 +19,7 @@ Rule = Callable[[int, int], bool]
 """A predicate ``(partition, node) -> bool`` for whether the node may release, or receive, that replica."""
 
 
-def anything(partition: int, node: int) -> bool:
+def allow_all(partition: int, node: int) -> bool:
     """Allow every move."""
     return True
 
@@ -91,21 +91,21 @@ class Assignment:
 
     def fill(self, partition: int, limits: Sequence[int], gives: Rule) -> bool:
         """Fill one open slot of ``partition``, moving replicas as ``gives`` allows. Return False if impossible."""
-        return self._augment([self._part(partition)], limits, gives, anything)
+        return self._augment([self._partition_vertex(partition)], limits, gives, allow_all)
 
     def relieve(self, nodes: Iterable[int], limits: Sequence[int], gives: Rule, takes: Rule) -> bool:
         """Shift one replica of load from one of ``nodes`` to a node below its limit. Return False if impossible."""
         return self._augment(list(nodes), limits, gives, takes)
 
-    def reach(self, partition: int, gives: Rule) -> list[int]:
+    def reachable_nodes(self, partition: int, gives: Rule) -> list[int]:
         """Return the nodes that could absorb the additional load of one more replica of ``partition``."""
-        _, parents = self._search([self._part(partition)], [0] * len(self.held), gives, anything)
+        _, parents = self._search([self._partition_vertex(partition)], [0] * len(self.held), gives, allow_all)
         return [vertex for vertex in parents if vertex < len(self.held)]
 
-    def _part(self, partition: int) -> int:
+    def _partition_vertex(self, partition: int) -> int:
         return len(self.held) + partition
 
-    def _slot(self, partition: int, rack: int) -> int:
+    def _slot_vertex(self, partition: int, rack: int) -> int:
         return len(self.held) + len(self.holders) + partition * self._rack_count + rack
 
     def _deficit(self, partition: int) -> int:
@@ -134,7 +134,7 @@ class Assignment:
         while (parent := parents[path[-1]]) is not None:
             path.append(parent)
         path.reverse()
-        first_slot = self._slot(0, 0)
+        first_slot = self._slot_vertex(0, 0)
         changes: list[tuple[int, int | None, int]] = []
         giver: int | None = None
         partition = 0
@@ -162,16 +162,16 @@ class Assignment:
             if node not in parents:
                 unseen[rack].append(node)
         queue = deque(starts)
-        first_part, first_slot = self._part(0), self._slot(0, 0)
+        first_part, first_slot = self._partition_vertex(0), self._slot_vertex(0, 0)
         while queue:
             vertex = queue.popleft()
             if vertex < first_part:
-                targets: Iterator[int] = self._given(vertex, gives)
+                targets: Iterator[int] = self._releasable_slots(vertex, gives)
             elif vertex < first_slot:
                 targets = self._racks_open(vertex - first_part, is_start=parents[vertex] is None)
             else:
                 partition, rack = divmod(vertex - first_slot, self._rack_count)
-                targets = self._takers(partition, rack, unseen[rack], takes)
+                targets = self._slot_targets(partition, rack, unseen[rack], takes)
             for target in targets:
                 if target in parents:
                     continue
@@ -181,18 +181,18 @@ class Assignment:
                 queue.append(target)
         return None, parents
 
-    def _given(self, node: int, gives: Rule) -> Iterator[int]:
+    def _releasable_slots(self, node: int, gives: Rule) -> Iterator[int]:
         for partition in self.held[node]:
             if gives(partition, node):
-                yield self._slot(partition, self._racks[node])
+                yield self._slot_vertex(partition, self._racks[node])
 
     def _racks_open(self, partition: int, *, is_start: bool) -> Iterator[int]:
         counts, ceilings = self._counts[partition], self._rule.ceilings
         for rack in range(self._rack_count):
             if self._rack_may_fill(partition, rack) if is_start else counts[rack] < ceilings[rack]:
-                yield self._slot(partition, rack)
+                yield self._slot_vertex(partition, rack)
 
-    def _takers(self, partition: int, rack: int, unseen: list[int], takes: Rule) -> Iterator[int]:
+    def _slot_targets(self, partition: int, rack: int, unseen: list[int], takes: Rule) -> Iterator[int]:
         """Yield the slot's possible target nodes and remove them from ``unseen``.
 
         The partition's vertex is yielded last if the rack is above its floor.
@@ -203,4 +203,4 @@ class Assignment:
             unseen[:] = [node for node in unseen if node in holders or not takes(partition, node)]
             yield from taken
         if self._counts[partition][rack] > self._rule.floors[rack]:
-            yield self._part(partition)
+            yield self._partition_vertex(partition)

@@ -72,13 +72,13 @@ def load_plan(weights: Sequence[int], racks: Sequence[int], rule: RackRule, part
     guarantees ``replicas <= len(weights)``.
     """
     total = partitions * replicas
-    level = _level(weights, partitions, total)
+    level = _water_level(weights, partitions, total)
     shares = [min(Fraction(partitions), level * weight) for weight in weights]
     by_rack = _by_rack(weights, racks, rule, partitions)
     ruled = _ruled_shares(weights, by_rack, partitions, total)
     bounds = [min(partitions, _bound(share)) for share in shares]
     tolerances = tuple(max(bound, ceil(share)) for bound, share in zip(bounds, ruled, strict=True))
-    _raise(bounds, shares, by_rack, partitions, total)
+    _raise_bounds(bounds, shares, by_rack, partitions, total)
     _tighten(bounds, ruled, by_rack, total)
     quotas = _quotas(bounds, ruled, by_rack, total)
     return LoadPlan(tuple(shares), tuple(ruled), tuple(bounds), tuple(quotas), tolerances)
@@ -107,7 +107,7 @@ def _bound(share: Fraction) -> int:
     return max(ceil(share), floor(SLACK * share))
 
 
-def _level(weights: Sequence[int], limit: int, total: int | Fraction) -> Fraction:
+def _water_level(weights: Sequence[int], limit: int, total: int | Fraction) -> Fraction:
     """Return the level at which ``Σ min(limit, level · weight)`` reaches ``total``."""
     rest, weight_sum = Fraction(total), sum(weights)
     level = Fraction(0)
@@ -133,7 +133,7 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
 
     kinks = [Fraction(0), *(Fraction(limit, weight) for weight in dict.fromkeys(weights))]
     for rack, mine in zip(racks, rack_weights, strict=True):
-        kinks += [_level(mine, limit, rack.least), _level(mine, limit, rack.most)]
+        kinks += [_water_level(mine, limit, rack.least), _water_level(mine, limit, rack.most)]
     kinks = sorted(dict.fromkeys(kinks))
     low, high = 0, len(kinks) - 1
     while low < high:
@@ -145,7 +145,7 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
         level = kinks[low - 1] + (level - kinks[low - 1]) * (total - below) / (here - below)
     shares = [Fraction(0)] * len(weights)
     for at, rack in enumerate(racks):
-        own = _level(rack_weights[at], limit, held(at, level))
+        own = _water_level(rack_weights[at], limit, held(at, level))
         for node in rack.nodes:
             shares[node] = min(Fraction(limit), own * weights[node])
     return shares
@@ -156,7 +156,9 @@ def _capacity(bounds: Sequence[int], racks: Sequence[_Rack]) -> int:
     return sum(min(rack.most, sum(bounds[node] for node in rack.nodes)) for rack in racks)
 
 
-def _raise(bounds: list[int], shares: Sequence[Fraction], racks: Sequence[_Rack], limit: int, total: int) -> None:
+def _raise_bounds(
+    bounds: list[int], shares: Sequence[Fraction], racks: Sequence[_Rack], limit: int, total: int
+) -> None:
     """Raise bounds, lowest ratio to share first, until each rack's minimum and the total are feasible."""
     before = list(bounds)
     for rack in racks:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from math import lcm
 
 
-def spread_firsts(orders: list[list[int]], nodes: int) -> None:
+def balance_first_replicas(orders: list[list[int]], nodes: int) -> None:
     """Promote other replicas to first position until the nodes are balanced. The remaining order is preserved.
 
     ``orders[partition]`` lists the partition's nodes in preference order, as numbers below ``nodes``.
@@ -30,16 +30,18 @@ def spread_firsts(orders: list[list[int]], nodes: int) -> None:
     most = [-(-load // whole) for load in loads]
     for node in range(nodes):
         while len(led[node]) > most[node]:
-            _hand_on([node], most, orders, led)
+            _move_first_position([node], most, orders, led)
     for node in range(nodes):
         while len(led[node]) < least[node]:
             wanted = [0] * nodes
             wanted[node] = least[node]
             spare = [giver for giver in range(nodes) if len(led[giver]) > least[giver]]
-            _hand_on(spare, wanted, orders, led)
+            _move_first_position(spare, wanted, orders, led)
 
 
-def _hand_on(starts: Sequence[int], limits: Sequence[int], orders: list[list[int]], led: list[dict[int, None]]) -> None:
+def _move_first_position(
+    starts: Sequence[int], limits: Sequence[int], orders: list[list[int]], led: list[dict[int, None]]
+) -> None:
     """Move one first position from one of ``starts`` to a node below its limit, along a shortest path."""
     came: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
     queue = deque(starts)

@@ -31,17 +31,17 @@ from fractions import Fraction
 from itertools import pairwise
 from math import ceil, floor, inf, lcm
 
-from kvbus.core.placement.assignment import Assignment, anything
+from kvbus.core.placement.assignment import Assignment, allow_all
 from kvbus.core.placement.load_bound import LoadPlan, RackRule, load_plan, rack_rule
-from kvbus.core.placement.preference import spread_firsts
+from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.ring import Ring, partition_position, partition_shift
 from kvbus.core.types import Partition
 
 Table = tuple[tuple[str, ...], ...]
 """The names of each partition's replicas, in preference order."""
 
-LEAST_OF_SHARE = Fraction(9, 10)
-MOST_OF_LEAST_MOVES = Fraction(12, 10)
+MIN_SHARE_RATIO = Fraction(9, 10)
+MAX_NEW_NODE_RATIO = Fraction(12, 10)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -92,7 +92,7 @@ def place(
         for partition, order in enumerate(orders):
             rank = {name: index for index, name in enumerate(previous[partition])}
             order.sort(key=lambda node: rank.get(names[node], len(rank)))
-    spread_firsts(orders, len(names))
+    balance_first_replicas(orders, len(names))
     return tuple(tuple(names[node] for node in order) for order in orders)
 
 
@@ -232,7 +232,7 @@ class _GroupPlacement:
             load = self._state.load(node) + 1
             return load > plan.tolerances[node], load > plan.bounds[node], load / plan.shares[node], node
 
-        taker = min(self._state.reach(partition, self._is_fresh), key=cost)
+        taker = min(self._state.reachable_nodes(partition, self._is_fresh), key=cost)
         limits = [0] * self._count
         limits[taker] = self._state.load(taker) + 1
         self._state.fill(partition, limits, self._is_fresh)
@@ -253,8 +253,8 @@ class _GroupPlacement:
         most = [self._partitions] * self._count
         for node in newcomers:
             fair = max(1, floor(plan.ruled_shares[node]))
-            self._take(node, min(plan.bounds[node], fair), arrived)
-            most[node] = floor(MOST_OF_LEAST_MOVES * fair)
+            self._move_to_newcomer(node, min(plan.bounds[node], fair), arrived)
+            most[node] = floor(MAX_NEW_NODE_RATIO * fair)
         self._relieve_by_newcomers(arrived, most)
 
     def _relieve_by_newcomers(self, arrived: Mapping[int, None], most: Sequence[int]) -> None:
@@ -273,13 +273,13 @@ class _GroupPlacement:
                 min(most[other], max(plan.tolerances[other], ceil(ratio * plan.shares[other]) - 1))
                 for other in range(self._count)
             ]
-            is_helped = state.relieve([node], usual, anything, takes) or (
-                state.load(node) > plan.tolerances[node] and state.relieve([node], limits, anything, takes)
+            is_helped = state.relieve([node], usual, allow_all, takes) or (
+                state.load(node) > plan.tolerances[node] and state.relieve([node], limits, allow_all, takes)
             )
             if not is_helped or state.load(node) <= plan.bounds[node]:
                 over.remove(node)
 
-    def _take(self, newcomer: int, target: int, arrived: Mapping[int, None]) -> None:
+    def _move_to_newcomer(self, newcomer: int, target: int, arrived: Mapping[int, None]) -> None:
         near = sorted(
             range(self._partitions),
             key=lambda part: self._ring.distance(
@@ -304,14 +304,14 @@ class _GroupPlacement:
         plan, state = self._plan, self._state
         for node in range(self._count):
             while state.load(node) > plan.bounds[node]:
-                is_relieved = state.relieve([node], plan.quotas, anything, anything)
+                is_relieved = state.relieve([node], plan.quotas, allow_all, allow_all)
                 assert is_relieved, "the quotas make a legal table, so a path to it exists"
         for node in range(self._count):
-            least = min(plan.quotas[node], floor(plan.ruled_shares[node] * LEAST_OF_SHARE))
+            least = min(plan.quotas[node], floor(plan.ruled_shares[node] * MIN_SHARE_RATIO))
             limits = [0] * self._count
             limits[node] = least
             while state.load(node) < least:
                 spare = [giver for giver in range(self._count) if state.load(giver) > plan.quotas[giver]]
                 spare.sort(key=self._surplus, reverse=True)
-                is_relieved = state.relieve(spare, limits, anything, anything)
+                is_relieved = state.relieve(spare, limits, allow_all, allow_all)
                 assert is_relieved, "the quotas make a legal table, so a path to it exists"

@@ -22,12 +22,12 @@ MEMBER_OPERATIONS = ("admin.join", "admin.leave", "admin.weigh", "admin.keyspace
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _MODES = ("ap", "cp")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
-_MOST_REPLICAS, _MOST_WEIGHT = 255, 1e9
+_MAX_REPLICAS, _MAX_WEIGHT = 255, 1e9
 
-Wish = Callable[[Document], Document]
+ChangeFunction = Callable[[Document], Document]
 
 
-class Wishes:
+class ChangeRequests:
     """Parses and validates requests to change members or keyspaces.
 
     ``cluster``, ``leader_dc`` and ``configured`` come from this node's configuration file. A joining node must have the
@@ -54,7 +54,7 @@ class Wishes:
         self._links = links
         self._gate = gate
 
-    def read(self, op: str, fields: Mapping[str, object]) -> Wish:
+    def parse(self, op: str, fields: Mapping[str, object]) -> ChangeFunction:
         """Return the requested change as a function of the document that it will change.
 
         This node's document may be out of date, and other changes may be decided first. Every check that depends on
@@ -65,9 +65,9 @@ class Wishes:
         """
         name = _text(fields, "name")
         if op == "admin.keyspace":
-            return partial(self._open, name, fields)
+            return partial(self._set_keyspace, name, fields)
         if op == "admin.join":
-            self._refuse_stranger(fields)
+            self._check_joining_config(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
             dc, rack = _text(fields, "dc", "dc1"), _text(fields, "rack", "r1")
             member = Member(
@@ -75,8 +75,8 @@ class Wishes:
             )
             return partial(self._join, member, _text(fields, "voter"), _features(fields))
         if op == "admin.weigh":
-            return partial(changes.weighed, name=name, weight=_weight(fields))
-        return partial(changes.lost if fields.get("lost") is True else changes.leaving, name=name)
+            return partial(changes.set_weight, name=name, weight=_weight(fields))
+        return partial(changes.force_remove_members if fields.get("lost") is True else changes.decommission, name=name)
 
     def with_served_modes(self, document: Document) -> Document:
         """Return ``document`` with mode cp for every keyspace that this node serves in that mode."""
@@ -87,7 +87,7 @@ class Wishes:
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
 
-    def _refuse_stranger(self, fields: Mapping[str, object]) -> None:
+    def _check_joining_config(self, fields: Mapping[str, object]) -> None:
         """Reject a joining node whose configuration differs. Most differences would also fail the peer handshake."""
         if (cluster := _text(fields, "cluster", self._cluster)) != self._cluster:
             raise BadRequest(f"this is cluster {self._cluster!r}, not {cluster[:64]!r}; correct [cluster] name or join")
@@ -109,9 +109,9 @@ class Wishes:
             addresses = [(each.client, each.peer, each.gossip) for each in (known.member, member)]
             if known.voter != voter or addresses[0] != addresses[1]:
                 raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
-        return changes.joined(document, member, voter)
+        return changes.add_member(document, member, voter)
 
-    def _open(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
+    def _set_keyspace(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
         """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
         keyspaces = {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
         known = keyspaces.get(name)
@@ -140,7 +140,7 @@ class Wishes:
         gated: dict[str, Any] = {
             key: _one_of(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
         }
-        after = changes.opened(document, replace(keyspace, **gated))
+        after = changes.set_keyspace(document, replace(keyspace, **gated))
         for feature in after.features:
             if feature not in document.features:
                 self._gate.require(feature, document)
@@ -177,14 +177,14 @@ def _replicas(fields: Mapping[str, object], name: str, absent: int | str) -> int
     found = fields.get(name, absent)
     if isinstance(found, str) and found in LEVELS:
         return found
-    if type(found) is not int or not 1 <= found <= _MOST_REPLICAS:
-        raise BadRequest(f"{name} must be a number from 1 to {_MOST_REPLICAS}, or one of {', '.join(LEVELS)}")
+    if type(found) is not int or not 1 <= found <= _MAX_REPLICAS:
+        raise BadRequest(f"{name} must be a number from 1 to {_MAX_REPLICAS}, or one of {', '.join(LEVELS)}")
     return found
 
 
 def _weight(fields: Mapping[str, object]) -> float:
     found = fields.get("weight", 1.0)
-    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MOST_WEIGHT:
+    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MAX_WEIGHT:
         raise BadRequest("weight must be a positive number")
     return float(found)
 

@@ -31,7 +31,7 @@ from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import BadRequest
 
 
-def joined(document: Document, member: Member, voter: str) -> Document:
+def add_member(document: Document, member: Member, voter: str) -> Document:
     """Add a node, or update an existing member's addresses, location and voter name. A member keeps its weight.
 
     Raises:
@@ -43,19 +43,19 @@ def joined(document: Document, member: Member, voter: str) -> Document:
         entry = document.entries[node]
         member = replace(member, weight=entry.member.weight, witness=entry.member.witness)
         if member.dc != entry.member.dc:
-            _refuse_empty_place(document, member)
+            _require_replicated_dc(document, member)
         if entry.member == member and entry.voter == voter:
             return document
         entries = document.with_entry(node, replace(entry, member=member, voter=voter))
         if (member.dc, member.rack) == (entry.member.dc, entry.member.rack):
             return replace(document.next(), entries=entries)
         cause, fix = f"with {member.name} in {member.dc!r}", f'set [node] dc = "{entry.member.dc}"'
-        return _with_all_copies(document, _towards(document, entries), cause, fix)
-    _refuse_empty_place(document, member)
-    return _towards(document, (*document.entries, Entry(member=member, voter=voter)))
+        return _require_replication_factor(document, _with_new_goal(document, entries), cause, fix)
+    _require_replicated_dc(document, member)
+    return _with_new_goal(document, (*document.entries, Entry(member=member, voter=voter)))
 
 
-def weighed(document: Document, name: str, weight: float) -> Document:
+def set_weight(document: Document, name: str, weight: float) -> Document:
     """Change a member's weight, which determines its share of the replicas.
 
     Raises:
@@ -67,10 +67,12 @@ def weighed(document: Document, name: str, weight: float) -> Document:
         raise BadRequest(f"{name} is a witness, which holds no data; name another member")
     if entry.member.weight == weight:
         return document
-    return _towards(document, document.with_entry(node, replace(entry, member=replace(entry.member, weight=weight))))
+    return _with_new_goal(
+        document, document.with_entry(node, replace(entry, member=replace(entry.member, weight=weight)))
+    )
 
 
-def leaving(document: Document, name: str) -> Document:
+def decommission(document: Document, name: str) -> Document:
     """Start to decommission a member by assigning all its replicas to other nodes.
 
     Raises:
@@ -78,14 +80,14 @@ def leaving(document: Document, name: str) -> Document:
     """
     node = _member(document, name)
     entry = document.entries[node]
-    _refuse_witness(entry.member)
+    _reject_witness(entry.member)
     if entry.is_leaving:
         return document
-    after = _towards(document, document.with_entry(node, replace(entry, is_leaving=True)))
-    return _with_all_copies(document, after, f"without {name}", "add a node first")
+    after = _with_new_goal(document, document.with_entry(node, replace(entry, is_leaving=True)))
+    return _require_replication_factor(document, after, f"without {name}", "add a node first")
 
 
-def lost(document: Document, name: str) -> Document:
+def force_remove_members(document: Document, name: str) -> Document:
     """Force-remove the members in the comma-separated list ``name``. No more data is copied from them.
 
     Raises:
@@ -94,38 +96,38 @@ def lost(document: Document, name: str) -> Document:
     after, known = document, {entry.member.name for entry in document.entries}
     for each in map(str.strip, name.split(",")):
         if after.named(each) is not None or each not in known:
-            after = _lost(replace(after, epoch=document.epoch), _member(document, each))
+            after = _force_remove_member(replace(after, epoch=document.epoch), _member(document, each))
     return after
 
 
-def _lost(document: Document, node: NodeIndex) -> Document:
+def _force_remove_member(document: Document, node: NodeIndex) -> Document:
     member = document.entries[node].member
-    _refuse_witness(member)
+    _reject_witness(member)
     if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
         raise BadRequest(f"{member.name} has the only replica of some keys; restart it, or create a new cluster")
-    after = _towards(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
+    after = _with_new_goal(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
     for other in document.living():
         if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
             # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
-            kept = _towards(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
+            kept = _with_new_goal(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
             after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
     # A replica that was moving to the removed node is lost like its other replicas. A replica that was moving from it
     # is rebuilt from the other owners.
     moves = {
-        partition: move._replace(source=None) if move.giver == node else move
+        partition: move._replace(source=None) if move.source == node else move
         for partition, move in document.moves.items()
-        if move.taker != node
+        if move.target != node
     }
     if moves != document.moves:
         after = replace(after, moves=moves, least=after.epoch)
     if len(after.goal[0]) == len(document.goal[0]):
         return after
     # No node is left to take over its replicas, so the replication factor drops.
-    owners = tuple(_cut_to(after, row, len(after.goal[0])) for row in document.owners)
+    owners = tuple(_shrink_row(after, row, len(after.goal[0])) for row in document.owners)
     return replace(after, owners=owners, least=after.epoch)
 
 
-def _cut_to(document: Document, row: tuple[NodeIndex, ...], count: int) -> tuple[NodeIndex, ...]:
+def _shrink_row(document: Document, row: tuple[NodeIndex, ...], count: int) -> tuple[NodeIndex, ...]:
     """Drop removed owners until ``count`` owners remain. Other nodes will replace any removed owners that stay."""
     surplus = [owner for owner in row if document.entries[owner].is_gone][: max(0, len(row) - count)]
     return tuple(owner for owner in row if owner not in surplus)
@@ -135,12 +137,12 @@ def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
     """Return whether the partition's last replica depends on ``node``. A moving replica needs source and target."""
     move = document.moves.get(partition)
     living = [owner for owner in document.owners[partition] if not document.entries[owner].is_gone]
-    replicas = [{owner} if move is None or owner != move.taker else {owner, move.giver} for owner in living]
+    replicas = [{owner} if move is None or owner != move.target else {owner, move.source} for owner in living]
     replicas = [each for each in replicas if None not in each]
     return bool(replicas) and all(node in each for each in replicas)
 
 
-def wanted(document: Document, node: NodeIndex) -> list[int]:
+def partitions_to_copy(document: Document, node: NodeIndex) -> list[int]:
     """Return the partitions that ``node`` must copy and take over, except those with a move in progress."""
     return [
         partition
@@ -149,10 +151,10 @@ def wanted(document: Document, node: NodeIndex) -> list[int]:
     ]
 
 
-def moving(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
+def pending_moves(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
     """Return the moves that are in progress or planned, as ``(partition, source, target)``."""
     found: list[tuple[int, NodeIndex | None, NodeIndex]] = [
-        (partition, move.giver, move.taker) for partition, move in sorted(document.moves.items())
+        (partition, move.source, move.target) for partition, move in sorted(document.moves.items())
     ]
     for partition, (owners, goal) in enumerate(zip(document.owners, document.goal, strict=True)):
         givers = [owner for owner in owners if owner not in goal]
@@ -161,17 +163,17 @@ def moving(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
     return found
 
 
-def giver_of(document: Document, partition: int) -> NodeIndex | None:
+def source_of(document: Document, partition: int) -> NodeIndex | None:
     """Return the source node of a partition's next move, or None if it was force-removed or a replica is added."""
     giver = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
     return None if giver is None or document.entries[giver].is_gone else giver
 
 
-def taken(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
+def transfer_ownership(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
     """Transfer one replica of each of ``partitions`` to ``taker``, skipping those that are not planned for it."""
     owners, moves, least, grown = list(document.owners), dict(document.moves), document.least, document.grown
     epoch = Epoch(document.epoch + 1)
-    chosen = set(partitions).intersection(wanted(document, taker))
+    chosen = set(partitions).intersection(partitions_to_copy(document, taker))
     for partition in sorted(chosen):
         row, goal = list(owners[partition]), document.goal[partition]
         giver = next((owner for owner in row if owner not in goal), None)
@@ -193,37 +195,37 @@ def taken(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Do
     return replace(document.next(), owners=tuple(owners), moves=moves, least=least, grown=grown)
 
 
-def finished(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
+def finish_moves(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
     """Finish the moves of ``partitions``, for which the target node ``taker`` now has all data."""
-    over = {each for each in partitions if each in document.moves and document.moves[each].taker == taker}
+    over = {each for each in partitions if each in document.moves and document.moves[each].target == taker}
     if not over:
         return document
     return replace(document.next(), moves={each: move for each, move in document.moves.items() if each not in over})
 
 
-def progressed(document: Document, taker: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
+def advance_moves(document: Document, taker: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
     """Finish the moves of the partitions ``over`` and make ``taker`` the owner of those ``ready``, in one epoch.
 
     The changes are combined because each new document costs every member several fsyncs.
     """
-    after = finished(document, taker, over)
+    after = finish_moves(document, taker, over)
     before = after if after is document else replace(after, epoch=document.epoch)
-    then = taken(before, taker, ready)
+    then = transfer_ownership(before, taker, ready)
     return after if then is before else then
 
 
-def gone(document: Document, node: NodeIndex) -> Document:
+def finish_decommission(document: Document, node: NodeIndex) -> Document:
     """Remove a decommissioned node from the cluster if no partition and no move still needs it."""
     entry = document.entries[node]
     is_needed = any(node in row for rows in (document.owners, document.goal) for row in rows) or any(
-        node in (move.taker, move.giver) for move in document.moves.values()
+        node in (move.target, move.source) for move in document.moves.values()
     )
     if entry.is_gone or is_needed or not entry.is_leaving:
         return document
     return replace(document.next(), entries=document.with_entry(node, replace(entry, is_gone=True)))
 
 
-def opened(document: Document, keyspace: Keyspace) -> Document:
+def set_keyspace(document: Document, keyspace: Keyspace) -> Document:
     """Add a keyspace or change its settings."""
     if keyspace in document.keyspaces:
         return document
@@ -253,14 +255,14 @@ def _member(document: Document, name: str) -> NodeIndex:
     return node
 
 
-def _refuse_empty_place(document: Document, member: Member) -> None:
+def _require_replicated_dc(document: Document, member: Member) -> None:
     if isinstance(document.replicas, Mapping) and member.dc not in document.replicas and not member.witness:
         raise BadRequest(
             f"no replicas are placed in {member.dc!r}; set [node] dc to one of {', '.join(document.replicas)}"
         )
 
 
-def _with_all_copies(document: Document, after: Document, cause: str, fix: str) -> Document:
+def _require_replication_factor(document: Document, after: Document, cause: str, fix: str) -> Document:
     if len(after.goal[0]) < len(document.goal[0]):
         raise BadRequest(
             f"{cause} each key would have {len(after.goal[0])} replicas instead of {len(document.goal[0])}; {fix}"
@@ -268,7 +270,7 @@ def _with_all_copies(document: Document, after: Document, cause: str, fix: str) 
     return after
 
 
-def _refuse_witness(member: Member) -> None:
+def _reject_witness(member: Member) -> None:
     if member.witness:
         raise BadRequest(
             f"{member.name} is a witness, a permanent voter in CP keyspaces; to replace its machine, start a node "
@@ -276,7 +278,7 @@ def _refuse_witness(member: Member) -> None:
         )
 
 
-def _towards(document: Document, entries: tuple[Entry, ...]) -> Document:
+def _with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
     """Return the next document with ``entries`` and the target placement that follows from them."""
     return replace(document.next(), entries=entries, goal=_goal(document, entries))
 

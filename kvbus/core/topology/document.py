@@ -39,8 +39,8 @@ class Move(NamedTuple):
         epoch: The epoch in which the target became the owner.
     """
 
-    taker: NodeIndex
-    giver: NodeIndex | None
+    target: NodeIndex
+    source: NodeIndex | None
     epoch: Epoch
 
 
@@ -111,13 +111,13 @@ class Document:
         owners = sorted({node for row in self.owners for node in row if not self.entries[node].is_gone})
         witnesses = [node for node in self.living() if self.entries[node].member.witness]
         if isinstance(self.replicas, Mapping) and len(self.replicas) + len(witnesses) > 2:
-            owners = self._by_copies(owners, self.replicas)
+            owners = self._voters_by_dc(owners, self.replicas)
         voters = owners + witnesses
         if not len(voters) % 2:
             del voters[len(owners) - 1 if len(owners) > 1 else -1]
         return voters
 
-    def _by_copies(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
+    def _voters_by_dc(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
         """Choose acceptors in proportion to each data centre's replicas, not nodes, so a majority survives its loss."""
         sites = {dc: [node for node in owners if self.entries[node].member.dc == dc] for dc in replicas}
         times = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
@@ -183,7 +183,7 @@ class Document:
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"features": self.features} if self.features else {}),
         }
-        return json.dumps({**fields, "check": _check(fields)}).encode()
+        return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
 
 def decode_document(data: bytes) -> Document:
@@ -197,7 +197,7 @@ def decode_document(data: bytes) -> Document:
         check = fields.pop("check", None)
         if fields["format"] not in (FORMAT, FORMAT_WITH_FEATURES):
             raise ValueError(f"the topology document has the unsupported format {fields['format']}; upgrade kvbus")
-        if check != _check(fields):
+        if check != _checksum(fields):
             raise ValueError("the checksum does not match")
         features = tuple(cast("list[str]", fields.get("features", [])))
         if unknown := [name for name in features if name not in FEATURES]:
@@ -278,5 +278,5 @@ def _rows(rows: object) -> Rows:
     return tuple(tuple(map(NodeIndex, row)) for row in cast("Iterable[Iterable[int]]", rows))
 
 
-def _check(fields: Mapping[str, object]) -> str:
+def _checksum(fields: Mapping[str, object]) -> str:
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"

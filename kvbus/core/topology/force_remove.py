@@ -22,7 +22,7 @@ QUERY, REPORT = 0x36, 0x37
 """The frame kinds of a request for a report, and of the report."""
 _POLL_SECONDS = 0.25
 _VALID_SECONDS = 1.5
-_PATIENCE_SECONDS = 2.0
+_MAX_WAIT_SECONDS = 2.0
 """How long a removal waits for reports, and for replicas that are about to catch up, before it is rejected."""
 
 
@@ -77,7 +77,7 @@ class ForceRemoval:
         self._modes = modes
         self.query = query
         self.poll_at = self._now = now
-        self._patience = min(_PATIENCE_SECONDS, (deadline - now) / 2)
+        self._patience = min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
         # The epoch of the document that is being checked, and when its check began.
         self._epoch, self._since = 0, now
         # Each member's latest report, with the time of its arrival.
@@ -88,11 +88,11 @@ class ForceRemoval:
         self._now = now
         if now >= self.poll_at:
             self.poll_at = now + _POLL_SECONDS
-            self.take(self._links.me, own_report(self._topology.epoch, self._modes), now)
+            self.record_report(self._links.me, own_report(self._topology.epoch, self._modes), now)
             for node in self._topology.state.living():
                 send(node, bytes([QUERY]) + json.dumps(self.query).encode())
 
-    def take(self, member: NodeIndex, report: Report, now: float) -> None:
+    def record_report(self, member: NodeIndex, report: Report, now: float) -> None:
         """Record a member's report."""
         self._reports[member] = now, report
 
@@ -152,7 +152,7 @@ def _doubtful_replicas(
     lost = mask_of(document.living()) & ~staying
     witnesses = mask_of([node for node in document.living() if document.entries[node].member.witness])
     group, move = mask_of(document.owners[number]) | witnesses, document.moves.get(number)
-    loses_source = move is not None and move.giver is not None and lost >> move.giver & 1
+    loses_source = move is not None and move.source is not None and lost >> move.source & 1
     if not group & lost and not loses_source:
         return 0
     states = {

@@ -23,7 +23,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
-from kvbus.core.topology.change_requests import Wishes
+from kvbus.core.topology.change_requests import ChangeRequests
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
 from kvbus.core.topology.paxos import (
@@ -33,11 +33,11 @@ from kvbus.core.topology.paxos import (
     PREPARE,
     PROMISE,
     Change,
-    Kept,
     Paxos,
-    telling,
+    PaxosState,
+    announcement_frame,
 )
-from kvbus.core.topology.rebalance_estimate import Pace
+from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
 from kvbus.core.topology.tables import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError, Unsupported
@@ -47,7 +47,7 @@ KNOWN = 0x31
 """The kind of the frame that reports the epoch of its sender's document."""
 KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT))
 """The first bytes of the peer frames that concern the topology."""
-_TELL_AGAIN_SECONDS = 1.0
+_REANNOUNCE_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
 _RETRY_AFTER_MS = 1000
@@ -68,12 +68,12 @@ class Membership:
         *,
         me: NodeIndex,
         topology: Topology,
-        kept: Kept,
-        save: Callable[[Kept], bool],
+        kept: PaxosState,
+        save: Callable[[PaxosState], bool],
         rng: Random,
         links: Links,
         modes: Mapping[str, Mode],
-        wishes: Wishes,
+        wishes: ChangeRequests,
         metrics: Metrics,
         has_joined: bool = False,
     ) -> None:
@@ -82,21 +82,21 @@ class Membership:
         self._topology = topology
         self._links = links
         self._modes = modes
-        self._wishes = wishes
+        self._change_requests = wishes
         self._metrics = metrics
         self._paxos = Paxos(me, kept, save, rng)
         # The epoch of the document that each peer is known to have.
-        self._told: dict[NodeIndex, int] = {}
-        self._tell_at = 0.0
+        self._peer_epochs: dict[NodeIndex, int] = {}
+        self._announce_at = 0.0
         # The epoch of the newest document that this node has sent to all members.
         self._announced = topology.epoch
-        self._asked: list[tuple[Call, Document | ClientError]] = []
+        self._completed: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
         self._removals: dict[Call, ForceRemoval] = {}
         self._rng = rng
-        self._own_wish = False
+        self._has_own_change = False
         self._progress_at = inf
-        self._pace = Pace()
+        self._estimate = RebalanceEstimate()
         # The time at which a step is needed even if no input arrives.
         self.due = inf
         # Whether clients are rejected and must use other nodes, because this node is about to leave.
@@ -107,31 +107,31 @@ class Membership:
         send = partial(self._send, out)
         for peer, frame in tick.frames:
             if frame[:1] in KINDS:
-                self._take(peer, frame, tick.now, out)
+                self._handle_frame(peer, frame, tick.now, out)
         tick.frames = [each for each in tick.frames if each[1][:1] not in KINDS]
         for peer, is_up in tick.links:
-            self._told.pop(peer, None)
+            self._peer_epochs.pop(peer, None)
             if is_up and self._paxos.kept.document.epoch > 1:
-                self._tell([peer], out)
+                self._announce([peer], out)
         if GOSSIP_JOB in tick.jobs or tick.links:
-            self._look(tick.now, out)
+            self._poll(tick.now, out)
         for removal in self._removals.values():
             for peer, _ in tick.links:
                 removal.forget(peer)
             removal.poll(tick.now, send)
         self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
-        self.due = self._paxos.proceed(tick.now, send)
+        self.due = self._paxos.poll(tick.now, send)
         self.due = min([self.due, *(removal.poll_at for removal in self._removals.values())])
-        self._follow(tick, out)
+        self._adopt_newest(tick, out)
         if self.due < inf:
             out.wake(self.due)
-        for call, outcome in self._asked:
+        for call, outcome in self._completed:
             if isinstance(outcome, ClientError):
                 out.fail(call, outcome)
             else:
                 call.fields = {"epoch": outcome.epoch, "document": outcome.encode()}
                 out.reply(call)
-        self._asked.clear()
+        self._completed.clear()
 
     def _answer_preview(self, call: Call, wish: Callable[[Document], Document | None], out: Effects) -> bool:
         """Reply with the moves that a change would cause. Return False if they cannot be determined yet."""
@@ -142,18 +142,18 @@ class Membership:
         else:
             if after is None:
                 return False
-            call.fields = {"moving": changes.moving(after)}
+            call.fields = {"moving": changes.pending_moves(after)}
             out.reply(call)
         self._removals.pop(call, None)
         return True
 
-    def ask(self, call: Call, fields: Mapping[str, object], now: float) -> None:
+    def request_change(self, call: Call, fields: Mapping[str, object], now: float) -> None:
         """Queue a client's request for a topology change. The reply is sent when the change takes effect or fails.
 
         Raises:
             ClientError: The request is invalid or unsupported, or too many changes are waiting.
         """
-        wish = self._wishes.read(call.op, fields)
+        wish = self._change_requests.parse(call.op, fields)
         if call.op != "admin.keyspace" and (
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
@@ -168,7 +168,7 @@ class Membership:
             )
         deadline, self.due = now + deadline_ms / 1000, now
         if call.op == "admin.join" and fields.get("preview") is not True and self._must_register_itself(wish):
-            self._asked.append((call, self._paxos.kept.document))
+            self._completed.append((call, self._paxos.kept.document))
             return
         apply: Callable[[Document], Document | None] = wish
         if fields.get("lost") is True and fields.get("force") is not True:
@@ -211,45 +211,45 @@ class Membership:
         if after.entries[node].member != document.entries[node].member:
             return False
         answers = {each: document.entries[each].voter for each in document.living() if each != node}
-        is_current = all(self._told.get(each) == document.epoch for each in answers if each != self._me)
+        is_current = all(self._peer_epochs.get(each) == document.epoch for each in answers if each != self._me)
         return is_current and not document.is_decided_by(answers, after)
 
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
         self._removals.pop(call, None)
-        self._asked.append((call, outcome))
+        self._completed.append((call, outcome))
 
-    def _take(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
+    def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         try:
             if frame[0] == DOCUMENT:
                 document = decode_document(frame[1:])
-                self._told[peer] = document.epoch
+                self._peer_epochs[peer] = document.epoch
                 self._paxos.learn(document)
                 out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.saved.epoch).encode())
             elif frame[0] == KNOWN:
-                self._told[peer] = int(json.loads(frame[1:]))
+                self._peer_epochs[peer] = int(json.loads(frame[1:]))
             elif frame[0] == QUERY:
                 self._send(out, peer, own_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
                 query, report = decode_report(frame)
                 for removal in self._removals.values():
                     if removal.query == query:
-                        removal.take(peer, report, now)
+                        removal.record_report(peer, report, now)
             else:
-                self._paxos.take(peer, frame, now, partial(self._send, out))
+                self._paxos.receive(peer, frame, now, partial(self._send, out))
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
 
-    def _follow(self, tick: Tick, out: Effects) -> None:
+    def _adopt_newest(self, tick: Tick, out: Effects) -> None:
         """Act on the newest saved document, and announce the newest decided one before any frame that depends on it."""
         if self._paxos.saved.epoch > self._topology.epoch:
-            self._renew(self._paxos.saved, tick, out)
+            self._adopt(self._paxos.saved, tick, out)
         if self._paxos.kept.document.epoch > self._announced:
             self._announced = self._paxos.kept.document.epoch
-            self._tell_outdated(out)
+            self._announce_to_outdated(out)
 
-    def _renew(self, document: Document, tick: Tick, out: Effects) -> None:
-        self._topology.renew(self._wishes.with_served_modes(document))
+    def _adopt(self, document: Document, tick: Tick, out: Effects) -> None:
+        self._topology.renew(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_closed = self.is_closed and document.entries[self._me].is_leaving
         tick.is_renewed = out.is_renewed = True
@@ -257,70 +257,70 @@ class Membership:
         if document.entries[self._me].is_gone:
             self._links.left()
 
-    def _look(self, now: float, out: Effects) -> None:
+    def _poll(self, now: float, out: Effects) -> None:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
         document = self._paxos.kept.document
         if document.epoch == 1 and not self._has_joined:
             # A node that joined under the first document registers itself, as it stores only later documents.
             return
-        if now >= self._tell_at:
-            self._tell_at = now + _TELL_AGAIN_SECONDS
+        if now >= self._announce_at:
+            self._announce_at = now + _REANNOUNCE_SECONDS
             self._paxos.catch_up()
-            self._tell_outdated(out)
+            self._announce_to_outdated(out)
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
-        self._pace.note(len(changes.wanted(document, self._me)) - len(self._copied(document)), now)
-        if not self._own_wish and (wish := self._own(document, now)) is not None:
-            self._own_wish = True
-            self._paxos.changes.append(Change(wish, self._fulfilled))
+        self._estimate.update(len(changes.partitions_to_copy(document, self._me)) - len(self._copied(document)), now)
+        if not self._has_own_change and (wish := self._next_own_change(document, now)) is not None:
+            self._has_own_change = True
+            self._paxos.changes.append(Change(wish, self._own_change_done))
 
-    def _own(self, document: Document, now: float) -> Callable[[Document], Document] | None:
+    def _next_own_change(self, document: Document, now: float) -> Callable[[Document], Document] | None:
         me, modes, entry = self._me, self._modes.values(), document.entries[self._me]
         if entry.is_gone:
             return None
         if entry.voter != self._paxos.kept.voter:
-            return partial(changes.joined, member=entry.member, voter=self._paxos.kept.voter)
-        if self._wishes.with_served_modes(document) is not document:
-            return self._wishes.restore_modes
-        begun = [partition for partition, move in document.moves.items() if move.taker == me]
+            return partial(changes.add_member, member=entry.member, voter=self._paxos.kept.voter)
+        if self._change_requests.with_served_modes(document) is not document:
+            return self._change_requests.restore_modes
+        begun = [partition for partition, move in document.moves.items() if move.target == me]
         over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
-        wanted, ready = changes.wanted(document, me), self._copied(document)
+        wanted, ready = changes.partitions_to_copy(document, me), self._copied(document)
         self._progress_at = min(self._progress_at, now + _GATHER_SECONDS) if over or ready else inf
         if now < self._progress_at:
             over, ready = over if over == begun else [], ready if ready == wanted else []
         if over or ready:
-            return partial(changes.progressed, taker=me, over=over, ready=ready)
+            return partial(changes.advance_moves, taker=me, over=over, ready=ready)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
-            if changes.gone(document, me) is document:
+            if changes.finish_decommission(document, me) is document:
                 return None
             # The node's links close when it leaves, which would abort the requests that it has in flight for clients.
             self.is_closed = True
             if not any(mode.pending() for mode in modes):
-                return partial(changes.gone, node=me)
+                return partial(changes.finish_decommission, node=me)
         return None
 
     def stats(self) -> dict[str, int]:
         """Return this node's rebalancing progress."""
         return {
             "copied_replicas": len(self._copied(self._topology.state)),
-            "copying_seconds_left": self._pace.seconds_left,
+            "copying_seconds_left": self._estimate.seconds_left,
         }
 
     def _copied(self, document: Document) -> list[int]:
         """Return the partitions that this node has copied but does not own yet."""
-        wanted = changes.wanted(document, self._me)
+        wanted = changes.partitions_to_copy(document, self._me)
         return [partition for partition in wanted if all(mode.has_copied(partition) for mode in self._modes.values())]
 
-    def _fulfilled(self, outcome: Document | ClientError) -> None:
-        self._own_wish, self._progress_at = False, inf
+    def _own_change_done(self, outcome: Document | ClientError) -> None:
+        self._has_own_change, self._progress_at = False, inf
 
-    def _tell_outdated(self, out: Effects) -> None:
+    def _announce_to_outdated(self, out: Effects) -> None:
         document = self._paxos.kept.document
-        self._tell([node for node in document.living() if self._told.get(node, 0) < document.epoch], out)
+        self._announce([node for node in document.living() if self._peer_epochs.get(node, 0) < document.epoch], out)
 
-    def _tell(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
-        frame = telling(self._wishes.with_served_modes(self._paxos.kept.document))
+    def _announce(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
+        frame = announcement_frame(self._change_requests.with_served_modes(self._paxos.kept.document))
         for node in nodes:
             self._send(out, node, frame)
 

@@ -40,8 +40,8 @@ DOCUMENT = 0x30
 PREPARE, PROMISE, ACCEPT, ACCEPTED = range(0x32, 0x36)
 _IDLE = 0
 _ANSWER_SECONDS = 1.0
-_PAUSE_SECONDS = 0.1
-_LONGEST_PAUSE = 5
+_BACKOFF_SECONDS = 0.1
+_MAX_BACKOFF_DOUBLINGS = 5
 """The maximum number of times that the backoff doubles while proposers preempt each other."""
 
 Ballot = tuple[int, int]
@@ -50,7 +50,7 @@ NO_BALLOT: Ballot = (0, 0)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Kept:
+class PaxosState:
     """A node's durable Paxos state: the newest chosen document and the acceptor state for the next epoch.
 
     ``voter`` is the name of this state. A data directory that has lost the state starts again under a new name.
@@ -88,7 +88,7 @@ class Paxos:
     is the newest document on disk. The rest of the node acts only on that document, since it survives a restart.
     """
 
-    def __init__(self, me: NodeIndex, kept: Kept, save: Callable[[Kept], bool], rng: Random) -> None:
+    def __init__(self, me: NodeIndex, kept: PaxosState, save: Callable[[PaxosState], bool], rng: Random) -> None:
         self.kept = kept
         self.saved = kept.document
         self.changes: list[Change] = []
@@ -97,100 +97,100 @@ class Paxos:
         self._rng = rng
         self._phase = _IDLE
         self._ballot = NO_BALLOT
-        self._found: tuple[Ballot, Document | None] = (NO_BALLOT, None)
+        self._highest_accepted: tuple[Ballot, Document | None] = (NO_BALLOT, None)
         self._proposed: Document | None = None
         self._answers: dict[NodeIndex, str] = {}
         # The voters that could not write their vote in the current phase.
         self._unable: list[NodeIndex] = []
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._refusals = 0
         # The change for which the current round began, and the change whose result voters may have accepted.
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
         self._proposed_under = 0
         # The messages that this node has sent to itself.
-        self._own: deque[bytes] = deque()
+        self._loopback: deque[bytes] = deque()
 
-    def take(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
+    def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
 
         Raises:
             PeerProtocolError: The message is malformed.
         """
         try:
-            self._take(sender, frame, now, send)
-            while self._own:
-                self._take(self._me, self._own.popleft(), now, send)
+            self._handle(sender, frame, now, send)
+            while self._loopback:
+                self._handle(self._me, self._loopback.popleft(), now, send)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise PeerProtocolError(f"invalid topology message: {error!r}") from error
 
     def learn(self, document: Document) -> None:
         """Adopt a decided document if it is newer, and try to write it to disk."""
         if document.epoch > self.kept.document.epoch:
-            self.kept = Kept(document=document, voter=self.kept.voter)
-            self._phase, self._again_at, self._refusals = _IDLE, 0.0, 0
+            self.kept = PaxosState(document=document, voter=self.kept.voter)
+            self._phase, self._retry_at, self._refusals = _IDLE, 0.0, 0
             self.catch_up()
 
     def catch_up(self) -> None:
         """Write the newest document to disk if an earlier attempt failed."""
         if self.saved is not self.kept.document:
-            self._keep(self.kept)
+            self._persist(self.kept)
 
-    def proceed(self, now: float, send: Send) -> float:
+    def poll(self, now: float, send: Send) -> float:
         """Time out expired changes, start a round if one is due, and return the latest time for the next call."""
         for change in [each for each in self.changes if now >= each.deadline]:
             self.changes.remove(change)
-            change.done(self._why_not(change))
-        if now >= self._again_at:
+            change.done(self._deadline_error(change))
+        if now >= self._retry_at:
             self._phase = _IDLE
-            if self._wanted() is None:
+            if self._next_proposal() is None:
                 return min((change.deadline for change in self.changes), default=inf)
             self._ballot = (max(self._ballot[0], self.kept.promised[0]) + 1, self._me)
-            self._found, self._again_at = (NO_BALLOT, None), now + _ANSWER_SECONDS
+            self._highest_accepted, self._retry_at = (NO_BALLOT, None), now + _ANSWER_SECONDS
             self._prepared_for = self.changes[0]
-            self._ask(PREPARE, {}, send)
-            while self._own:
-                self._take(self._me, self._own.popleft(), now, send)
-        return min(self._again_at, *(change.deadline for change in self.changes)) if self.changes else inf
+            self._broadcast(PREPARE, {}, send)
+            while self._loopback:
+                self._handle(self._me, self._loopback.popleft(), now, send)
+        return min(self._retry_at, *(change.deadline for change in self.changes)) if self.changes else inf
 
-    def _take(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
+    def _handle(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         kind, fields = frame[0], cast("dict[str, object]", json.loads(frame[1:]))
         following = self.kept.document.epoch + 1
         if fields["epoch"] != following:
             if cast("int", fields["epoch"]) < following:
-                send(sender, telling(self.kept.document))
+                send(sender, announcement_frame(self.kept.document))
             return
         ballot = _ballot(fields["ballot"])
         if kind == PREPARE:
-            is_promised = ballot > self.kept.promised and self._keep(replace(self.kept, promised=ballot))
-            self._answer(PROMISE, sender, ballot, is_promised, send)
+            is_promised = ballot > self.kept.promised and self._persist(replace(self.kept, promised=ballot))
+            self._respond(PROMISE, sender, ballot, is_promised, send)
         elif kind == ACCEPT:
             value = _document(fields["document"])
-            is_accepted = ballot >= self.kept.promised and self._keep(
+            is_accepted = ballot >= self.kept.promised and self._persist(
                 replace(self.kept, promised=ballot, accepted=ballot, value=value)
             )
-            self._answer(ACCEPTED, sender, ballot, is_accepted, send)
+            self._respond(ACCEPTED, sender, ballot, is_accepted, send)
         elif kind == self._phase and ballot == self._ballot:
-            self._take_answer(sender, fields, now, send)
+            self._handle_response(sender, fields, now, send)
 
-    def _answer(self, kind: int, sender: NodeIndex, ballot: Ballot, is_given: bool, send: Send) -> None:
+    def _respond(self, kind: int, sender: NodeIndex, ballot: Ballot, is_given: bool, send: Send) -> None:
         kept = self.kept
         fields: dict[str, object] = {
             "ballot": ballot, "given": is_given, "promised": kept.promised, "voter": kept.voter,
         }  # fmt: skip
         if kind == PROMISE and kept.value is not None:
             fields |= {"accepted": kept.accepted, "document": json.loads(kept.value.encode())}
-        self._say(kind, sender, fields, send)
+        self._send(kind, sender, fields, send)
 
-    def _take_answer(self, sender: NodeIndex, fields: Mapping[str, object], now: float, send: Send) -> None:
+    def _handle_response(self, sender: NodeIndex, fields: Mapping[str, object], now: float, send: Send) -> None:
         promised = _ballot(fields["promised"])
         if fields["given"]:
             self._answers[sender] = str(fields["voter"])
         elif promised > self._ballot:
             # The next ballot must be higher than the one that preempted this round.
             self._ballot = max(self._ballot, (promised[0], self._me))
-            self._phase, self._refusals = _IDLE, min(self._refusals + 1, _LONGEST_PAUSE)
-            self._again_at = now + self._rng.uniform(0.1, 1) * _PAUSE_SECONDS * 2**self._refusals
+            self._phase, self._refusals = _IDLE, min(self._refusals + 1, _MAX_BACKOFF_DOUBLINGS)
+            self._retry_at = now + self._rng.uniform(0.1, 1) * _BACKOFF_SECONDS * 2**self._refusals
             return
         elif self._phase == PROMISE and promised == self._ballot:
             # The voter received the PREPARE twice.
@@ -199,25 +199,25 @@ class Paxos:
             self._unable.append(sender)
         if "document" in fields:
             found = _ballot(fields["accepted"]), _document(fields["document"])
-            self._found = max(self._found, found, key=lambda each: each[0])
+            self._highest_accepted = max(self._highest_accepted, found, key=lambda each: each[0])
         if self._phase == PROMISE:
-            self._proposed = self._found[1] or self._with_voters(self._wanted())
+            self._proposed = self._highest_accepted[1] or self._with_voters(self._next_proposal())
         if not self.kept.document.is_decided_by(self._answers, self._proposed, self._unable):
             return
         if self._phase == ACCEPTED and self._proposed is not None:
             self.learn(self._proposed)
             return
         if self._proposed is None or self._proposed is self.kept.document:
-            self._phase, self._again_at = _IDLE, now
+            self._phase, self._retry_at = _IDLE, now
             if self._proposed is not None and self.changes[0] is self._prepared_for:
                 # No newer document was decided before this round, so the change is in effect.
-                self._end(self.kept.document)
+                self._complete_change(self.kept.document)
             return
-        if self._found[1] is None:
+        if self._highest_accepted[1] is None:
             self._proposed_for, self._proposed_under = self.changes[0], self.kept.document.epoch
-        self._ask(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
+        self._broadcast(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
-    def _wanted(self) -> Document | None:
+    def _next_proposal(self) -> Document | None:
         """Return the document that the first pending change produces.
 
         Complete changes that are invalid or in effect.
@@ -231,13 +231,13 @@ class Paxos:
             except ClientError as error:
                 if change is self._proposed_for and self._proposed_under == document.epoch:
                     message = f"voters may have accepted the change, so it may still take place, but now {error}"
-                    self._end(RequestTimeout(message, details={"cause": "no majority"}))
+                    self._complete_change(RequestTimeout(message, details={"cause": "no majority"}))
                 else:
-                    self._end(error)
+                    self._complete_change(error)
                 continue
             if after is not document or self._needs_confirmation(change):
                 return after
-            self._end(document)
+            self._complete_change(document)
         return None
 
     def _needs_confirmation(self, change: Change) -> bool:
@@ -254,10 +254,10 @@ class Paxos:
         entries = (replace(each, voter=each.voter or self._answers.get(NodeIndex(node), "")) for node, each in named)
         return replace(after, entries=tuple(entries))
 
-    def _end(self, outcome: Document | ClientError) -> None:
+    def _complete_change(self, outcome: Document | ClientError) -> None:
         self.changes.pop(0).done(outcome)
 
-    def _why_not(self, change: Change) -> ClientError:
+    def _deadline_error(self, change: Change) -> ClientError:
         document = self.kept.document
         absent = [node for node in document.voters() if node not in self._answers]
         silent = [document.entries[node].member.name for node in absent if node not in self._unable]
@@ -278,29 +278,29 @@ class Paxos:
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
         return NoQuorum(f"{told}; nothing was changed", details=details)
 
-    def _ask(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
+    def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
         self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
         for node in self.kept.document.voters():
             if kind == PREPARE and node != self._me:
                 # An acceptor votes only on the epoch after its own document, so it needs the current one first.
-                send(node, telling(self.kept.document))
-            self._say(kind, node, {"ballot": self._ballot, **fields}, send)
+                send(node, announcement_frame(self.kept.document))
+            self._send(kind, node, {"ballot": self._ballot, **fields}, send)
 
-    def _say(self, kind: int, to: NodeIndex, fields: Mapping[str, object], send: Send) -> None:
+    def _send(self, kind: int, to: NodeIndex, fields: Mapping[str, object], send: Send) -> None:
         frame = bytes([kind]) + json.dumps({"epoch": self.kept.document.epoch + 1, **fields}).encode()
         if to == self._me:
-            self._own.append(frame)
+            self._loopback.append(frame)
         else:
             send(to, frame)
 
-    def _keep(self, kept: Kept) -> bool:
+    def _persist(self, kept: PaxosState) -> bool:
         if not self._save(kept):
             return False
         self.kept, self.saved = kept, kept.document
         return True
 
 
-def telling(document: Document) -> bytes:
+def announcement_frame(document: Document) -> bytes:
     """Return the frame that announces a chosen document."""
     return bytes([DOCUMENT]) + document.encode()
 

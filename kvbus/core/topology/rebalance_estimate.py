@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil
 
 
-class Pace:
+class RebalanceEstimate:
     """The estimate. ``seconds_left`` is 0 if no partition remains or none has been copied yet."""
 
     def __init__(self) -> None:
@@ -13,7 +13,7 @@ class Pace:
         self._began_at = 0.0
         self._copied = self._left = 0
 
-    def note(self, left: int, now: float) -> None:
+    def update(self, left: int, now: float) -> None:
         """Update the estimate with the number of partitions that are ``left`` to copy."""
         if not self._left:
             self._began_at, self._copied = now, 0

@@ -8,11 +8,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.addresses import in_domain, is_wildcard
 from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.placement.grouped import place_grouped
-from kvbus.core.placement.preference import spread_firsts
+from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.table import Table
 from kvbus.core.quorum import ReplicaSet, mask_of
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
@@ -56,8 +56,8 @@ class Topology:
         self.replicas = replicas
         self.shift = partition_shift(partitions)
         self.raft_groups = raft_groups or partitions
-        self._run = partitions // self.raft_groups
-        self.raft_group_of = [partition - partition % self._run for partition in range(partitions)]
+        self._partitions_per_group = partitions // self.raft_groups
+        self.raft_group_of = [partition - partition % self._partitions_per_group for partition in range(partitions)]
         self.index: dict[str, NodeIndex] = {}
         self.leader_dc = leader_dc
         self.renew(
@@ -103,21 +103,21 @@ class Topology:
         """Return the replicas of each partition of ``keyspace``, in preference order."""
         return self.raft_owners if keyspace.mode == "cp" else self.owners
 
-    def _in_leading_order(self) -> tuple[tuple[NodeIndex, ...], ...]:
+    def _in_leader_order(self) -> tuple[tuple[NodeIndex, ...], ...]:
         """Return each partition's Raft replicas, ordered so that the preferred leaders are balanced across the nodes.
 
         The preferred leader is in ``leader_dc`` if the group has a replica there.
         """
-        if self._run == 1 and not self.leader_dc:
+        if self._partitions_per_group == 1 and not self.leader_dc:
             return self.owners
-        rows = self.owners[:: self._run]
+        rows = self.owners[:: self._partitions_per_group]
         near = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
         orders: list[list[int]] = [list(inside or row) for inside, row in zip(near, rows, strict=True)]
-        spread_firsts(orders, len(self.members))
+        balance_first_replicas(orders, len(self.members))
         for order, row in zip(orders, rows, strict=True):
             order += [node for node in row if node not in order]
         found = [tuple(map(NodeIndex, order)) for order in orders]
-        return tuple(found[partition // self._run] for partition in range(self.partitions))
+        return tuple(found[partition // self._partitions_per_group] for partition in range(self.partitions))
 
     def renew(self, state: Document) -> None:
         """Rebuild the tables in place from the document ``state``."""
@@ -138,7 +138,7 @@ class Topology:
             if number == len(self.groups):
                 self.groups.append(self._replica_set(nodes))
             self.group_of.append(number)
-        self.raft_owners = self._in_leading_order()
+        self.raft_owners = self._in_leader_order()
         witnesses = tuple(node for node in state.living() if self.members[node].witness)
         self.witnesses = mask_of(witnesses)
         self.raft_voters = tuple((*row, *witnesses) for row in self.raft_owners) if witnesses else self.raft_owners
@@ -191,5 +191,5 @@ class Topology:
                 for i, member in enumerate(self.members)
             ],
             "owners": [list(row) for row in self.owners],
-            "moving": moving(self.state),
+            "moving": pending_moves(self.state),
         }

@@ -35,9 +35,9 @@ WATCH = "watch"
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
 _NO_LEADER = "this node knows no leader for some partitions and may miss changes; try another node"
 _PAGE_KEYS = 1000
-_LOOK_SECONDS = 2.0
+_LEADER_CHECK_SECONDS = 2.0
 """The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
-_FORGET_SECONDS = 60.0
+_IDLE_SECONDS = 60.0
 """The node stops recording changes after this long without a watch request."""
 
 
@@ -72,12 +72,12 @@ class Watches:
         self._waiting = WaitingWatches()
         self._ids = count()
         # No change up to this number concerns a waiting watch.
-        self._looked_at: int = 0
-        self._look_at = 0.0
-        self._forget_at = self.due = inf
+        self._checked_up_to: int = 0
+        self._leader_check_at = 0.0
+        self._idle_at = self.due = inf
         """``due`` is the time of the next timeout or periodic check."""
 
-    def ask(self, request: NodeRequest, lacks_data: bool, now: float, out: Effects) -> list[ScanRequest]:
+    def handle(self, request: NodeRequest, lacks_data: bool, now: float, out: Effects) -> list[ScanRequest]:
         """Answer or queue a watch request, or return the scan that will answer it.
 
         A client's first request is answered by a scan with the guarantees of a read, because the local replica may be
@@ -97,7 +97,7 @@ class Watches:
         partitions = self._partitions(keyspace, fields.get("partitions"))
         prefix = cast("bytes", fields.get("prefix", b""))
         self._changes.switch(True)
-        self._forget_at = now + _FORGET_SECONDS
+        self._idle_at = now + _IDLE_SECONDS
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
         if position is None:
             return [
@@ -124,32 +124,32 @@ class Watches:
 
     def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
         """Answer the watches that have changes or have timed out, and fail those that this node cannot serve."""
-        if not self._waiting and self._forget_at == inf:
+        if not self._waiting and self._idle_at == inf:
             return
         waiting = self._waiting
         for client in tick.disconnected:
             waiting.remove_client(client)
         if tick.is_renewed:
             self._fail_moved(out)
-        if waiting and tick.now >= self._look_at:
-            self._look_at = tick.now + _LOOK_SECONDS
+        if waiting and tick.now >= self._leader_check_at:
+            self._leader_check_at = tick.now + _LEADER_CHECK_SECONDS
             self._fail_leaderless(out)
         if waiting and (refusal := self._refusal(is_stopping)):
             for watch in waiting.all():
                 self._fail(watch, refusal, out)
-        if waiting and self._changes.last != self._looked_at:
-            changed = self._changes.keys_after(self._looked_at)
+        if waiting and self._changes.last != self._checked_up_to:
+            changed = self._changes.keys_after(self._checked_up_to)
             for watch in waiting.all() if changed is None else waiting.matching(changed):
                 self._wake(watch, tick.now, out)
-        self._looked_at = self._changes.last
+        self._checked_up_to = self._changes.last
         while (earliest := waiting.next_to_time_out()) is not None and earliest.until <= tick.now:
             self._wake(earliest, tick.now, out)
-        self.due = self._forget_at if earliest is None else earliest.until
+        self.due = self._idle_at if earliest is None else earliest.until
         if waiting.in_cp:
-            self.due = min(self.due, self._look_at)
-        if tick.now >= self._forget_at and not self._waiting:
+            self.due = min(self.due, self._leader_check_at)
+        if tick.now >= self._idle_at and not self._waiting:
             self._changes.switch(False)
-            self._forget_at = self.due = inf
+            self._idle_at = self.due = inf
         if self.due < inf:
             out.wake(self.due)
 
@@ -163,7 +163,7 @@ class Watches:
 
     def _fail_moved(self, out: Effects) -> None:
         """Fail the watches on partitions whose replica has left this node."""
-        here = {name: partition_mask(self._here(keyspace)) for name, keyspace in self._keyspaces.items()}
+        here = {name: partition_mask(self._local_partitions(keyspace)) for name, keyspace in self._keyspaces.items()}
         for watch in self._waiting.all():
             if watch.heads.partitions & ~here[watch.keyspace.name]:
                 self._fail(watch, StaleEpoch(_MOVED), out)
@@ -182,7 +182,7 @@ class Watches:
 
     def _wake(self, watch: Watch, now: float, out: Effects) -> None:
         """Answer a waiting watch if it has a change or has timed out."""
-        watch.number = max(watch.number, self._looked_at)
+        watch.number = max(watch.number, self._checked_up_to)
         if self._answer(watch, now, out):
             self._waiting.remove(watch)
 
@@ -203,7 +203,7 @@ class Watches:
 
     def _partitions(self, keyspace: Keyspace, asked: object) -> Sequence[int]:
         """Return the partitions to watch, which are the requested ones or, by default, all with a local replica."""
-        here = self._here(keyspace)
+        here = self._local_partitions(keyspace)
         wanted = here if asked is None else {*cast("list[int]", asked)}
         if not wanted:
             raise StaleEpoch("this node holds no replicas; try another node")
@@ -213,7 +213,7 @@ class Watches:
             raise NoQuorum(_NO_LEADER)
         return sorted(wanted)
 
-    def _here(self, keyspace: Keyspace) -> set[int]:
+    def _local_partitions(self, keyspace: Keyspace) -> set[int]:
         topology = self._topology
         owners = topology.owners if keyspace.mode != "cp" else [topology.raft_owners[g] for g in topology.raft_group_of]
         return {partition for partition, row in enumerate(owners) if self._me in row}

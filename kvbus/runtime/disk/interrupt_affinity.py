@@ -33,12 +33,12 @@ def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
         }
         busy = [irq for irq, count in counts.items() if count * _RARE > max(counts.values())]
         lists = [(system / "proc/irq" / irq / "effective_affinity_list").read_text() for irq in busy]
-        return {number for processors in lists for number in _numbers(processors)}
+        return {number for processors in lists for number in _parse_cpu_list(processors)}
     except (StopIteration, OSError, ValueError):
         return set()
 
 
-def keep_off_disk_processors(folder: str) -> None:
+def avoid_disk_cpus(folder: str) -> None:
     """Restrict this process to those of its parent's CPUs that do not handle interrupts for the disk of ``folder``.
 
     If no such CPU exists, the process uses all of the parent's CPUs. Interrupt routing and the parent's affinity can
@@ -51,7 +51,7 @@ def keep_off_disk_processors(folder: str) -> None:
             os.sched_setaffinity(0, allowed - disk_processors(folder) or allowed)
 
 
-def _numbers(processors: str) -> set[int]:
+def _parse_cpu_list(processors: str) -> set[int]:
     """Parse a CPU list such as ``0-3,8``."""
     found = set[int]()
     for part in processors.split(","):

@@ -13,15 +13,15 @@ from time import sleep
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import BLANK_NAME
 from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
-from kvbus.runtime.disk.stamp_file import STAMP_NAME, make_anew, stamp_of
-from kvbus.runtime.disk.writeback import begin_to_write_out
-from kvbus.runtime.open_files import most_read_files
+from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
+from kvbus.runtime.disk.writeback import start_writeback
+from kvbus.runtime.open_files import max_read_files
 
 _LOCK_NAME = "LOCK"
 _LOCK_TRIES, _LOCK_PAUSE_SECONDS = 10, 0.05
 _TEMPORARY_SUFFIX = ".tmp"
 _BLANK_STEP_BYTES = 64 << 10
-_CUT_STEP_BYTES = 256 << 10
+_TRUNCATE_STEP_BYTES = 256 << 10
 
 # macOS has no fdatasync.
 _sync_data: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
@@ -32,7 +32,7 @@ class OsFolder:
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root).absolute()
-        self._files = ReadFiles(most_read_files())
+        self._files = ReadFiles(max_read_files())
 
     @property
     def root(self) -> str:
@@ -116,7 +116,7 @@ class OsFolder:
         """Remove the file (see the port)."""
         target = self._path(path)
         with suppress(OSError):
-            _empty(target)
+            _free_space(target)
         target.unlink()
 
     def __reduce__(self) -> tuple[type[OsFolder], tuple[str]]:
@@ -175,7 +175,7 @@ class OsDisk(OsFolder):
 
     def restamp(self) -> str:
         """Recreate the stamp file and return the new stamp (see the port)."""
-        make_anew(self._stamp_path)
+        recreate_stamp_file(self._stamp_path)
         return self.stamp()
 
     def close(self) -> None:
@@ -183,7 +183,7 @@ class OsDisk(OsFolder):
         os.close(self._lock)
 
 
-class OsFolderAtRest(OsFolder):
+class OfflineFolder(OsFolder):
     """Read access to the data directory of a stopped node. A shared lock keeps nodes out until :meth:`close`.
 
     This class writes nothing. If the directory has no lock file, as a copy may not, a node can still start in it.
@@ -244,7 +244,7 @@ class OsAppendFile:
 
     def begin_sync(self) -> None:
         """Start writeback of the appended bytes without waiting for it (see the port)."""
-        begin_to_write_out(self._descriptor, self._begun, self._offset - self._begun)
+        start_writeback(self._descriptor, self._begun, self._offset - self._begun)
         self._begun = self._offset
 
     def sync(self) -> None:
@@ -304,7 +304,7 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
         found = os.fstat(descriptor)
         if found.st_nlink != 1:
             raise FileExistsError(EEXIST, "The file has another hard link", str(path))
-        _shorten(descriptor, found.st_size, size_bytes)
+        _truncate_in_steps(descriptor, found.st_size, size_bytes)
         size = min(found.st_size, size_bytes)
         for offset in range(0, size, _BLANK_STEP_BYTES):
             # Use small steps, because larger ones would delay the fsyncs of other files.
@@ -314,22 +314,22 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
         os.close(descriptor)
 
 
-def _empty(path: Path) -> None:
+def _free_space(path: Path) -> None:
     """Free a large file's space, unless the file has another hard link, which may be in use."""
     found = path.lstat()
-    if found.st_size > _CUT_STEP_BYTES and found.st_nlink == 1:
+    if found.st_size > _TRUNCATE_STEP_BYTES and found.st_nlink == 1:
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
-            _shorten(descriptor, found.st_size, 0)
+            _truncate_in_steps(descriptor, found.st_size, 0)
         finally:
             os.close(descriptor)
 
 
-def _shorten(descriptor: int, size_bytes: int, wanted_bytes: int) -> None:
+def _truncate_in_steps(descriptor: int, size_bytes: int, wanted_bytes: int) -> None:
     """Truncate a file in steps, because freeing a lot of space at once delays the fsyncs of other files."""
     while size_bytes > wanted_bytes:
         # Align to whole steps, because a partially truncated block would have to be rewritten.
-        size_bytes = max((size_bytes - 1) // _CUT_STEP_BYTES * _CUT_STEP_BYTES, wanted_bytes)
+        size_bytes = max((size_bytes - 1) // _TRUNCATE_STEP_BYTES * _TRUNCATE_STEP_BYTES, wanted_bytes)
         os.ftruncate(descriptor, size_bytes)
 
 

@@ -20,7 +20,7 @@ _LAST_DESCRIPTOR = 2**32 - 1
 _CLOSE_RANGE_UNSHARE = 2
 
 
-class SeparateFiles:
+class PrivateDescriptorThread:
     """Runs calls one at a time in a thread with a private descriptor table, at a cost of about 60 µs per call.
 
     Without close_range(2) (macOS, Linux before 5.9, glibc before 2.34), the thread shares the process's table and can
@@ -28,14 +28,14 @@ class SeparateFiles:
     """
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "separate-files", initializer=_leave_the_table)
+        self._thread = ThreadPoolExecutor(1, "separate-files", initializer=_unshare_descriptor_table)
 
-    def do(self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    def run(self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
         """Call ``work`` in the thread and return or raise its outcome. Descriptors are valid only in that thread."""
         return self._thread.submit(work, *arguments).result()
 
 
-def _leave_the_table() -> None:
+def _unshare_descriptor_table() -> None:
     """Give the calling thread a private descriptor table that holds only the standard streams (close_range(2))."""
     close_range = getattr(ctypes.CDLL(None), "close_range", None)
     if close_range is not None:

@@ -14,9 +14,9 @@ from errno import EBADF, EINVAL, EIO, EMFILE, ENFILE
 from pathlib import Path
 
 from kvbus.errors import CorruptionError
-from kvbus.runtime.disk.private_descriptors import SeparateFiles
+from kvbus.runtime.disk.private_descriptors import PrivateDescriptorThread
 
-_NO_MORE = (EMFILE, ENFILE)
+_OUT_OF_DESCRIPTORS = (EMFILE, ENFILE)
 _TRIES = 8
 
 
@@ -36,7 +36,7 @@ class ReadFiles:
         self._most = most
         # Keyed by descriptor, oldest first.
         self._open: OrderedDict[int, Handle] = OrderedDict()
-        self._separate: SeparateFiles | None = None
+        self._separate: PrivateDescriptorThread | None = None
 
     def __len__(self) -> int:
         return len(self._open)
@@ -53,14 +53,14 @@ class ReadFiles:
         except OSError as error:
             if error.errno != EIO:
                 raise
-            raise _damage(error, path, 0) from error
+            raise _corruption_error(error, path, 0) from error
 
-    def take(self, path: Path) -> Handle | None:
+    def acquire(self, path: Path) -> Handle | None:
         """Open ``path``, evicting a file if the cache is full. Return None if no descriptor is available."""
         try:
             descriptor = _open(path)
         except OSError as error:
-            if error.errno not in _NO_MORE:
+            if error.errno not in _OUT_OF_DESCRIPTORS:
                 raise
             # Closing another file first would not help, because a new client connection could take the free slot.
             return None
@@ -69,22 +69,22 @@ class ReadFiles:
         handle = self._open[descriptor] = Handle(descriptor)
         return handle
 
-    def read_separately(self, path: Path, offset: int, size: int) -> bytes:
+    def read_in_private_thread(self, path: Path, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at ``offset``, or fewer at the end of the file, when no descriptor is available."""
         if self._separate is None:
-            self._separate = SeparateFiles()
+            self._separate = PrivateDescriptorThread()
         try:
-            return self._separate.do(_read_once, path, offset, size)
+            return self._separate.run(_read_once, path, offset, size)
         except OSError as error:
-            if error.errno not in _NO_MORE:
+            if error.errno not in _OUT_OF_DESCRIPTORS:
                 raise
-            return self._read_in_anothers_place(path, offset, size, error)
+            return self._evict_and_read(path, offset, size, error)
 
-    def _read_in_anothers_place(self, path: Path, offset: int, size: int, reason: OSError) -> bytes:
+    def _evict_and_read(self, path: Path, offset: int, size: int, reason: OSError) -> bytes:
         """Evict other files to free a descriptor for this read. This can still fail."""
         for _ in range(_TRIES):
             self._close_oldest()
-            handle = self.take(path)
+            handle = self.acquire(path)
             if handle is not None:
                 return _read(handle.descriptor, offset, size)
         raise reason
@@ -117,7 +117,7 @@ class OsReadFile:
         if not stat.S_ISREG(found.st_mode):
             raise OSError(EINVAL, "Not a regular file", str(path))
         self.size = found.st_size
-        self._handle = files.take(path)
+        self._handle = files.acquire(path)
 
     def read(self, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at ``offset``, or fewer at the end of the file (see the port)."""
@@ -126,14 +126,14 @@ class OsReadFile:
             raise OSError(EBADF, "The file is closed")
         try:
             if handle is None or handle.descriptor < 0:
-                handle = self._handle = self._files.take(path)
+                handle = self._handle = self._files.acquire(path)
                 if handle is None:
-                    return self._files.read_separately(path, offset, size)
+                    return self._files.read_in_private_thread(path, offset, size)
             return _read(handle.descriptor, offset, size)
         except OSError as error:
             if error.errno != EIO:
                 raise
-            raise _damage(error, path, offset) from error
+            raise _corruption_error(error, path, offset) from error
 
     def close(self) -> None:
         self._path = None
@@ -145,7 +145,7 @@ class OsReadFile:
         self.close()
 
 
-def _damage(error: OSError, path: Path, offset: int) -> CorruptionError:
+def _corruption_error(error: OSError, path: Path, offset: int) -> CorruptionError:
     return CorruptionError(f"the disk cannot read it: {error}", path.name, offset)
 
 

@@ -33,13 +33,13 @@ def stamp_of(path: str) -> str:
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         found = os.fstat(descriptor)
-        made_ns = _made_ns(descriptor) or found.st_ctime_ns
+        made_ns = _birth_time_ns(descriptor) or found.st_ctime_ns
         return f"{found.st_ino:x}-{made_ns:x}-{found.st_mtime_ns:x}"
     finally:
         os.close(descriptor)
 
 
-def make_anew(path: str) -> None:
+def recreate_stamp_file(path: str) -> None:
     """Replace the file at ``path`` with a new one. The new entry is durable after the directory's next fsync."""
     with suppress(FileNotFoundError):
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
@@ -52,7 +52,7 @@ def make_anew(path: str) -> None:
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644))
 
 
-def _find() -> Callable[[int], int | None]:
+def _load_statx() -> Callable[[int], int | None]:
     """Return a function that reads a file's birth time with statx(2), or always returns None outside Linux."""
     statx = getattr(ctypes.CDLL(None), "statx", None)
     if statx is None:
@@ -69,4 +69,4 @@ def _find() -> Callable[[int], int | None]:
     return made_ns
 
 
-_made_ns = _find()
+_birth_time_ns = _load_statx()

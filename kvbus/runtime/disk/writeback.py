@@ -13,7 +13,7 @@ _HARMLESS = (EAGAIN, EINTR, EINVAL, ENOMEM, ENOSYS, EOPNOTSUPP, EPERM, ESPIPE)
 """Errors that mean that the call is temporarily unavailable or unsupported. The later fsync does all the work."""
 
 
-def _find() -> Callable[[int, int, int], None]:
+def _load_sync_file_range() -> Callable[[int, int, int], None]:
     """Return a wrapper for sync_file_range(2), or a function that does nothing outside Linux."""
     sync_file_range = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)
     if sync_file_range is None:
@@ -27,7 +27,7 @@ def _find() -> Callable[[int, int, int], None]:
     return begin
 
 
-begin_to_write_out = _find()
+start_writeback = _load_sync_file_range()
 """Start writeback of ``size`` bytes at ``offset`` in the file with the given descriptor.
 
 The bytes are durable only after an fsync, but that fsync has less to wait for.

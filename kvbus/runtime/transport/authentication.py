@@ -16,7 +16,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from kvbus.core.authorization import Grant, Withdrawn
+from kvbus.core.authorization import Grant, RevokedGrant
 from kvbus.errors import ConfigError
 from kvbus.runtime.transport.sockets import Log, has_message, monitor_events, open_monitor
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, KeyPair, client_grants, cluster_keys
@@ -32,11 +32,11 @@ _REASONS = {
 }
 _OTHER = "protocol"
 _UNKNOWN = "unknown key"
-_LOGGED_A_SECOND = 10
-_LOOK_SECONDS = 0.95
+_MAX_LOGS_PER_SECOND = 10
+_RELOAD_SECONDS = 0.95
 """Slightly less than the one-second poll interval of an idle node."""
-_A_NODE = Grant("a node", "admin")
-_WITHDRAWN = Withdrawn()
+_NODE_GRANT = Grant("a node", "admin")
+_WITHDRAWN = RevokedGrant()
 
 
 def handshake_serial(user_id: str) -> int:
@@ -56,7 +56,7 @@ class Keys:
         # Sockets keep the key that they were bound with, so the node's own key is fixed.
         self._own = self.pairs[0]
 
-    def follow(self, pairs: tuple[KeyPair, ...]) -> None:
+    def update(self, pairs: tuple[KeyPair, ...]) -> None:
         """Adopt the key pairs that are now in the file. This node's own key stays the same until it restarts."""
         self.pairs = (self._own, *(pair for pair in pairs if pair != self._own))
 
@@ -67,7 +67,7 @@ class Keys:
         socket.setsockopt(zmq.ZAP_DOMAIN, port.encode())
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
-    def show(self, socket: zmq.Socket[bytes], attempt: int = 0) -> None:
+    def configure_client(self, socket: zmq.Socket[bytes], attempt: int = 0) -> None:
         """Configure ``socket`` to connect with the node's credentials.
 
         During key rotation the server may use any of the cluster's keys, so each ``attempt`` tries the next one.
@@ -89,10 +89,10 @@ class Authenticator:
         self._folder = folder
         self._log = log
         self._grants = client_grants(folder)
-        self._read_at = self._stamps()
+        self._loaded_signatures = self._file_signatures()
         self._monitors: dict[str, zmq.Socket[bytes]] = {}
         self._looked_at = 0.0
-        self._to_log = _LOGGED_A_SECOND
+        self._to_log = _MAX_LOGS_PER_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
         """The number of rejected connections, by port and reason."""
         self._handler = context.socket(zmq.ROUTER)
@@ -123,9 +123,9 @@ class Authenticator:
 
         ``next_serial`` numbers each handshake that is accepted.
         """
-        if now - self._looked_at >= _LOOK_SECONDS:
-            self._looked_at, self._to_log = now, _LOGGED_A_SECOND
-            self._follow_files()
+        if now - self._looked_at >= _RELOAD_SECONDS:
+            self._looked_at, self._to_log = now, _MAX_LOGS_PER_SECOND
+            self._reload_if_changed()
         while has_message(self._handler):
             self._answer(self._handler.recv_multipart(zmq.NOBLOCK), next_serial)
         for port, monitor in self._monitors.items():
@@ -143,7 +143,7 @@ class Authenticator:
 
     def _grant(self, key: bytes) -> Grant | None:
         # Nodes that are not yet members send their join request to the client port.
-        return self._grants.get(key) or (_A_NODE if self._is_node(key) else None)
+        return self._grants.get(key) or (_NODE_GRANT if self._is_node(key) else None)
 
     def _is_node(self, key: bytes) -> bool:
         return any(key == pair.public for pair in self.keys.pairs)
@@ -166,7 +166,7 @@ class Authenticator:
             self._to_log -= 1
             self._log("connection_refused", {"port": port, "reason": reason, **(who or {})})
 
-    def _stamps(self) -> list[tuple[int, ...]]:
+    def _file_signatures(self) -> list[tuple[int, ...]]:
         try:
             found = [(self._folder / name).stat() for name in (CLUSTER_FILE, CLIENTS_FILE)]
         except OSError:
@@ -174,18 +174,18 @@ class Authenticator:
         # Include the mode and owner, because correcting a file's permissions does not change its mtime.
         return [(each.st_mtime_ns, each.st_ino, each.st_size, each.st_mode, each.st_uid, each.st_gid) for each in found]
 
-    def _follow_files(self) -> None:
-        stamps = self._stamps()
-        if stamps == self._read_at:
+    def _reload_if_changed(self) -> None:
+        stamps = self._file_signatures()
+        if stamps == self._loaded_signatures:
             return
-        self._read_at = stamps
+        self._loaded_signatures = stamps
         try:
             pairs, grants = cluster_keys(self._folder), client_grants(self._folder)
         except ConfigError as error:
             # The previously loaded credentials remain in effect.
             self._log("keys_not_read", {"reason": str(error)})
             return
-        self.keys.follow(pairs)
+        self.keys.update(pairs)
         self._grants = grants
         names = sorted({grant.name for grant in grants.values()})
         self._log("keys_read", {"clients": names, "cluster_keys": len(self.keys.pairs)})

@@ -21,9 +21,9 @@ import zmq
 PAUSE_SECONDS = 0.45
 """TCP retransmits after 0.2, 0.6 and 1.4 s. The second retransmission must pass, or the heartbeat times out."""
 _LONGEST_SECONDS = 2.0
-_LOOK_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 _SENDING_MS = 40
-_MOST_CLIENTS = 32
+_MAX_CLIENTS = 32
 # Python has no names for these. Sources: asm-generic/socket.h, and struct tcp_info in linux/tcp.h.
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
 _TCP_INFO, _LAST_DATA_RECV_AT = 11, 52
@@ -54,17 +54,17 @@ class BackPressure:
         self._caught_up = Event()
         self._threads: dict[bytes, Thread] = {}
 
-    def slow_down(self, client: bytes, message: zmq.Frame) -> None:
+    def throttle(self, client: bytes, message: zmq.Frame) -> None:
         """Throttle the client that sent ``message``."""
         if sys.platform != "linux" or (client in self._threads and self._threads[client].is_alive()):
             return
-        if len(self._threads) >= _MOST_CLIENTS:
+        if len(self._threads) >= _MAX_CLIENTS:
             self._threads = {name: thread for name, thread in self._threads.items() if thread.is_alive()}
-        connection = _connection(message) if len(self._threads) < _MOST_CLIENTS else None
+        connection = _connection(message) if len(self._threads) < _MAX_CLIENTS else None
         if connection is None:
             return
         self._caught_up.clear()
-        thread = Thread(target=self._pause_often, args=[connection], name="back-pressure", daemon=True)
+        thread = Thread(target=self._throttle_loop, args=[connection], name="back-pressure", daemon=True)
         try:
             thread.start()
         except RuntimeError:  # The process may have reached its thread limit.
@@ -72,11 +72,11 @@ class BackPressure:
         else:
             self._threads[client] = thread
 
-    def end(self) -> None:
+    def release_all(self) -> None:
         """Stop throttling all clients."""
         self._caught_up.set()
 
-    def _pause_often(self, connection: socket) -> None:
+    def _throttle_loop(self, connection: socket) -> None:
         ends = monotonic() + _LONGEST_SECONDS
         with connection, suppress(OSError):
             while monotonic() < ends and not self._caught_up.is_set():
@@ -84,7 +84,7 @@ class BackPressure:
                     connection.setsockopt(SOL_SOCKET, _SO_ATTACH_FILTER, _NO_DATA)
                     self._caught_up.wait(PAUSE_SECONDS)
                     connection.setsockopt(SOL_SOCKET, _SO_DETACH_FILTER, 0)
-                self._caught_up.wait(_LOOK_SECONDS)
+                self._caught_up.wait(_POLL_SECONDS)
 
 
 def _connection(message: zmq.Frame) -> socket | None:

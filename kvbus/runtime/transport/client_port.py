@@ -30,13 +30,13 @@ _BYTES_A_TICK = 8 << 20
 _HOLDING_SECONDS, _LONGEST_HOLDING_SECONDS = 0.004, 0.25
 # The number of requests that are queued between two clock reads. One more request is then sampled for back-pressure.
 # ZeroMQ serves clients round-robin, so the total of 37 is prime to avoid sampling the same client every time.
-_LOOKS_AT_THE_CLOCK = 36
+_REQUESTS_PER_CLOCK_READ = 36
 # Most requests have their operation directly after the id. Other reads are detected when their reply is ready.
 _READ = re.compile(rb"\x62op(?:\x63get|\x64mget|\x64scan)")
 _OP_WITHIN_BYTES = 64
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
-_AT_ONCE = int(zmq.NOBLOCK)
-_AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+_NOBLOCK = int(zmq.NOBLOCK)
+_NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _READABLE = int(zmq.POLLIN)
 
 
@@ -46,9 +46,7 @@ def _overloaded(reason: str) -> Overloaded:
 
 _UNREAD = _overloaded(f"{UNREAD_BYTES >> 20} MiB of replies are queued for this client; read them, then retry")
 _READ_FIRST = Refusal(_UNREAD)
-_TOO_MANY_WAIT = Refusal(
-    _overloaded("too many requests are queued on this node; reduce concurrency, or use another node")
-)
+_QUEUE_FULL = Refusal(_overloaded("too many requests are queued on this node; reduce concurrency, or use another node"))
 
 
 class ClientPort:
@@ -87,12 +85,12 @@ class ClientPort:
     def receive(self) -> bool:
         """Pass a bounded number of pending requests to the intake, and return whether more may be pending."""
         has_held = len(self._held) > 0
-        drained = self._hold_what_waits() if has_held else self._take_what_waits()
+        drained = self._queue_pending() if has_held else self._receive_pending()
         has_closed = self._connections.poll(is_drained=drained)
-        has_sent = has_held and self._take_held()
+        has_sent = has_held and self._dispatch_queued()
         return len(self._held) > 0 or has_sent or has_closed or not drained
 
-    def _take_what_waits(self) -> bool:
+    def _receive_pending(self) -> bool:
         """Pass one tick's requests to the intake and queue the rest. Return whether the socket is drained."""
         socket = self._socket
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
@@ -103,12 +101,12 @@ class ClientPort:
         size = 0
         try:
             for number in range(_MESSAGES_A_TICK):
-                routing_id = receive(_AT_ONCE)
+                routing_id = receive(_NOBLOCK)
                 # A ROUTER always delivers a frame after the routing id. ``frame.more`` is cheaper than getsockopt.
-                frame = receive(_AT_ONCE, copy=False)
+                frame = receive(_NOBLOCK, copy=False)
                 origin, body = origin_of(routing_id, frame), frame.bytes
                 if frame.more:
-                    size += self._take_frames(origin, body, add)
+                    size += self._receive_multipart(origin, body, add)
                 else:
                     add(origin, body)
                     size += len(body)
@@ -119,9 +117,9 @@ class ClientPort:
                     return True
         except zmq.Again:
             return True
-        return self._hold_what_waits()
+        return self._queue_pending()
 
-    def _hold_what_waits(self) -> bool:
+    def _queue_pending(self) -> bool:
         """Move requests from ZeroMQ to the queue for a bounded time. Return whether the socket is drained."""
         socket, hold, receive, origin_of = self._socket, self._hold, self._socket.recv, self._connections.origin
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
@@ -131,50 +129,50 @@ class ClientPort:
         ends = begun + min(max(_HOLDING_SECONDS, 3 * (begun - self._held_at)), _LONGEST_HOLDING_SECONDS)
         try:
             while self._holding_at < ends:
-                for _ in range(_LOOKS_AT_THE_CLOCK):
-                    routing_id = receive(_AT_ONCE)
-                    frame = receive(_AT_ONCE, copy=False)
+                for _ in range(_REQUESTS_PER_CLOCK_READ):
+                    routing_id = receive(_NOBLOCK)
+                    frame = receive(_NOBLOCK, copy=False)
                     if frame.more:
-                        self._take_frames(origin_of(routing_id, frame), frame.bytes, hold)
+                        self._receive_multipart(origin_of(routing_id, frame), frame.bytes, hold)
                     else:
                         hold(origin_of(routing_id, frame), frame.bytes)
-                self._hold_next_and_look()
+                self._queue_next_and_throttle()
                 self._holding_at = monotonic()
         except zmq.Again:
-            self._back_pressure.end()
+            self._back_pressure.release_all()
             return True
         finally:
             self._held_at = monotonic()
         return False
 
-    def _hold_next_and_look(self) -> None:
+    def _queue_next_and_throttle(self) -> None:
         """Queue one more request, and throttle its client if that client sends faster than the node can serve it."""
         socket, held, count = self._socket, self._held, len(self._held)
-        routing_id = socket.recv(_AT_ONCE)
-        frame = socket.recv(_AT_ONCE, copy=False)
+        routing_id = socket.recv(_NOBLOCK)
+        frame = socket.recv(_NOBLOCK, copy=False)
         origin = self._connections.origin(routing_id, frame)
         client = origin.routing_id
         if frame.more:
-            self._take_frames(origin, frame.bytes, self._hold)
+            self._receive_multipart(origin, frame.bytes, self._hold)
         else:
             self._hold(origin, frame.bytes)
         # A client whose backlog is longer than a pause loses no time by being paused.
         too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
         # The descriptor of a closed connection may belong to another client by now.
         if too_many and client in self._routes and self._unread.is_connected(client):
-            self._back_pressure.slow_down(client, frame)
+            self._back_pressure.throttle(client, frame)
 
     def _add(self, origin: ClientOrigin, body: bytes) -> None:
-        if not self._has_to_read_first(origin, body, monotonic()):
+        if not self._reject_if_not_reading(origin, body, monotonic()):
             self._intake.add(origin, body)
 
     def _hold(self, origin: ClientOrigin, body: bytes) -> None:
-        if self._unread.behind and self._has_to_read_first(origin, body, self._holding_at):
+        if self._unread.behind and self._reject_if_not_reading(origin, body, self._holding_at):
             return
         if not self._held.hold(HeldRequest(origin, body, self._holding_at)):
-            self._refuse(origin, body, _TOO_MANY_WAIT, self._holding_at)
+            self._refuse(origin, body, _QUEUE_FULL, self._holding_at)
 
-    def _take_held(self) -> bool:
+    def _dispatch_queued(self) -> bool:
         """Pass at most one tick's queued requests to the intake. Return whether any were rejected instead."""
         held, intake, now = self._held, self._intake, monotonic()
         size = 0
@@ -183,14 +181,14 @@ class ClientPort:
             if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
                 break
             request = held.take()
-            if self._unread.behind and self._has_to_read_first(request.origin, request.body, now):
+            if self._unread.behind and self._reject_if_not_reading(request.origin, request.body, now):
                 has_sent = True
                 continue
             size += len(request.body)
             intake.add(request.origin, request.body, round((now - request.since) * 1000))
         return has_sent
 
-    def _has_to_read_first(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
+    def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
         """Reject a read early if its client is not reading replies. Return whether it was rejected or dropped."""
         lost_at = self._unread.behind.get(origin.routing_id)
         if lost_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
@@ -199,7 +197,7 @@ class ClientPort:
             # The send queue is still full. ZeroMQ frees space only after thousands of replies have been read.
             self.dropped_replies_total += 1
             return True
-        if not lost_at and self._unread.has_read(origin.routing_id):
+        if not lost_at and self._unread.has_caught_up(origin.routing_id):
             return False
         self._refuse(origin, body, _READ_FIRST, now)
         return True
@@ -211,34 +209,34 @@ class ClientPort:
             self._intake.shed(origin, body)
             return
         self._metrics.shed_total += 1
-        if not self._unread.of(origin.routing_id).takes_refusal(now):
+        if not self._unread.of(origin.routing_id).should_send_rejection(now):
             self.dropped_replies_total += 1
-            self._unread.lost(origin.routing_id, now, is_gone=False)
-        elif self._begin_reply(origin):
-            self._socket.send(refusal.reply_to(request_id), _AT_ONCE)
+            self._unread.record_dropped_reply(origin.routing_id, now, is_gone=False)
+        elif self._send_envelope(origin):
+            self._socket.send(refusal.reply_to(request_id), _NOBLOCK)
 
     def reply(self, call: Call) -> None:
         """Send the reply. It is dropped if the client has disconnected or its send queue is full."""
         origin = call.origin
         assert isinstance(origin, ClientOrigin), "modes answer peers themselves"
-        if not self._begin_reply(origin):
+        if not self._send_envelope(origin):
             return
         body = encode_reply(call, self._reply_bytes)
         backlog = self._unread.of(origin.routing_id)
         fresh_bytes = backlog.fresh_bytes + len(body)
         if fresh_bytes < TRACKED_BYTES:
-            self._send(body, _AT_ONCE)
+            self._send(body, _NOBLOCK)
             backlog.fresh_bytes = fresh_bytes
         elif call.kind in ("get", "scan") and not backlog.has_room(len(body)):
             self._unread.behind[origin.routing_id] = 0.0
             call.fail(_UNREAD)
-            self._socket.send(encode_reply(call, self._reply_bytes), _AT_ONCE)
+            self._socket.send(encode_reply(call, self._reply_bytes), _NOBLOCK)
         else:
-            tracker = self._socket.send(body, _AT_ONCE, copy=False, track=True)
+            tracker = self._socket.send(body, _NOBLOCK, copy=False, track=True)
             backlog.tracked.append((tracker, fresh_bytes, monotonic()))
             backlog.fresh_bytes = 0
 
-    def _begin_reply(self, origin: ClientOrigin) -> bool:
+    def _send_envelope(self, origin: ClientOrigin) -> bool:
         """Send a reply's envelope. Return False if the client has disconnected or its send queue is full.
 
         ZeroMQ checks the high-water mark only at the first frame of a message and always accepts the remaining frames.
@@ -248,26 +246,28 @@ class ClientPort:
             self._drop_reply(origin, is_gone=True)
             return False
         try:
-            self._send(route, _AT_ONCE_WITH_MORE)
+            self._send(route, _NOBLOCK_SNDMORE)
         except zmq.ZMQError as error:
             self._drop_reply(origin, is_gone=error.errno == zmq.EHOSTUNREACH)
             return False
         if origin.delimited:
-            self._send(b"", _AT_ONCE_WITH_MORE)
+            self._send(b"", _NOBLOCK_SNDMORE)
         if self._unread.behind.get(origin.routing_id):
             self._unread.behind[origin.routing_id] = 0.0
         return True
 
     def _drop_reply(self, origin: ClientOrigin, *, is_gone: bool) -> None:
         self.dropped_replies_total += 1
-        self._unread.lost(origin.routing_id, monotonic(), is_gone=is_gone)
+        self._unread.record_dropped_reply(origin.routing_id, monotonic(), is_gone=is_gone)
 
-    def _take_frames(self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]) -> int:
+    def _receive_multipart(
+        self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]
+    ) -> int:
         """Receive a multipart message, which either has REQ framing or is rejected. Return its size in bytes."""
         rest: list[bytes] = []
         count, size = 1, len(first)
         while self._socket.getsockopt(zmq.RCVMORE):
-            frame = self._socket.recv(_AT_ONCE)
+            frame = self._socket.recv(_NOBLOCK)
             count += 1
             size += len(frame)
             if not rest:

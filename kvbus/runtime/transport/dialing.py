@@ -14,7 +14,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from kvbus.runtime.transport.sockets import Log, has_message
-from kvbus.system.dns import HostNames
+from kvbus.system.dns import Resolver
 
 # The time to wait for a connection before dialling the next address, or the same one again. It doubles every round.
 _FIRST_PAUSE_SECONDS = 2.0
@@ -25,7 +25,7 @@ _MOST_DOUBLINGS = 3
 # it shows the socket's state.
 _EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_DELAYED
 
-ShowKey = Callable[[zmq.Socket[bytes], int], object]
+SetKeys = Callable[[zmq.Socket[bytes], int], object]
 """A function that sets a socket's CURVE keys. Its second argument is the number of the connection attempt."""
 
 
@@ -41,7 +41,7 @@ class Dialer:
     """
 
     def __init__(
-        self, names: HostNames, log: Log, socket: zmq.Socket[bytes], address: str, show_key: ShowKey = no_key
+        self, names: Resolver, log: Log, socket: zmq.Socket[bytes], address: str, show_key: SetKeys = no_key
     ) -> None:
         self._names = names
         self._show_key = show_key
@@ -58,7 +58,7 @@ class Dialer:
         # The time of the last change of the connection state, or of the last attempt.
         self._since = -inf
         self._attempts = 0
-        self._is_held = False
+        self._is_suspended = False
         if self._endpoints:
             self._dial(self._endpoints[0])
 
@@ -81,7 +81,7 @@ class Dialer:
         A host name is resolved repeatedly until ``is_welcome`` is true, because its IP address may now belong to
         another node.
         """
-        if self._is_held:
+        if self._is_suspended:
             return False
         if is_connected != self._is_connected or self._since == -inf:
             self._is_connected, self._since, self._attempts = is_connected, now, 0
@@ -99,26 +99,26 @@ class Dialer:
             self._dial(self._endpoints[self._attempts % len(self._endpoints)])
         return bool(self._endpoints)
 
-    def is_there(self) -> None:
+    def dial_now(self) -> None:
         """Dial immediately, because the peer is known to be running and is waiting for responses on this socket.
 
         The peer may have restarted with a new IP address.
         """
-        if self._is_connected or self._is_held:
+        if self._is_connected or self._is_suspended:
             return
         self._names.may_have_changed(self._name)
         if self._connected_to:
             # libzmq's own next attempt may be two seconds away.
             self._dial(self._connected_to)
 
-    def hold(self) -> None:
+    def suspend(self) -> None:
         """Disconnect, and do not reconnect until :meth:`resume` is called."""
-        self._is_held = True
+        self._is_suspended = True
         self._hang_up()
 
-    def release(self) -> None:
+    def resume(self) -> None:
         """Connect again after :meth:`suspend`."""
-        self._is_held = False
+        self._is_suspended = False
         self._since = -inf
         if self._endpoints:
             self._dial(self._endpoints[0])

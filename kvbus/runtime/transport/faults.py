@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
-from kvbus.core.faults.link_rules import FaultyWay
+from kvbus.core.faults.link_rules import FaultyDirection
 from kvbus.core.types import NodeIndex
-from kvbus.wire.fault_requests import End, FaultOrder, fault_order, rule_map
+from kvbus.wire.fault_requests import End, FaultRequest, parse_fault_request, rule_map
 
 Deliver = Callable[[NodeIndex, list[bytes]], object]
 
 
-def _nobody(peer: NodeIndex, frames: list[bytes]) -> None:
+def _discard(peer: NodeIndex, frames: list[bytes]) -> None:
     """Discard frames. This is the default until a port registers its own callback."""
 
 
@@ -26,8 +26,8 @@ class Stream:
     """The fault rules for one kind of traffic, by peer, and the callback that delivers its delayed frames."""
 
     def __init__(self) -> None:
-        self.ways: dict[NodeIndex, FaultyWay] = {}
-        self.deliver: Deliver = _nobody
+        self.ways: dict[NodeIndex, FaultyDirection] = {}
+        self.deliver: Deliver = _discard
 
 
 class LinkFaults:
@@ -52,15 +52,15 @@ class LinkFaults:
         self._me = me
         self._names = names
         self.peers: dict[str, NodeIndex] = {}
-        self.follow()
+        self.refresh_peers()
         self._random = random
         self._lost_before = 0
 
-    def follow(self) -> None:
+    def refresh_peers(self) -> None:
         """Rebuild ``peers`` from the current contents of ``names``."""
         self.peers = {name: NodeIndex(i) for i, name in enumerate(self._names) if name != self._me}
 
-    def obey(self, op: str, fields: Mapping[str, object], now: float) -> dict[str, object]:
+    def handle_request(self, op: str, fields: Mapping[str, object], now: float) -> dict[str, object]:
         """Apply one ``admin.*`` operation, and return the reply's fields, which list the rules now in force.
 
         Raises:
@@ -69,7 +69,7 @@ class LinkFaults:
         if op == "admin.heal":
             self._heal(now)
         elif op != "admin.faults":
-            self._add(fault_order(op, fields, self._names), now)
+            self._add(parse_fault_request(op, fields, self._names), now)
         return {"rules": self.rules()}
 
     def rules(self) -> list[dict[str, object]]:
@@ -94,12 +94,12 @@ class LinkFaults:
             "fault_lost_frames_total": self._lost_before + sum(way.lost for way in ways),
         }
 
-    def taken(self, stream: Stream, peer: NodeIndex, frames: Sequence[bytes], now: float) -> list[bytes]:
+    def apply_rules(self, stream: Stream, peer: NodeIndex, frames: Sequence[bytes], now: float) -> list[bytes]:
         """Apply the stream's rules for ``peer``, if any, and return the frames to deliver immediately."""
         way = stream.ways.get(peer)
         if way is None:
             return [*frames]
-        passing = [each for frame in frames for each in way.take(frame, now)]
+        passing = [each for frame in frames for each in way.transmit(frame, now)]
         if way.due_at is not None:
             self.alarm(way.due_at)
         return passing
@@ -108,7 +108,7 @@ class LinkFaults:
         """Deliver the delayed frames that are due, and discard the state of healed directions that hold no frames."""
         for stream in (self.outgoing, self.incoming, self.published):
             for peer, way in list(stream.ways.items()):
-                late = way.arrivals(now)
+                late = way.pop_due(now)
                 if late:
                     stream.deliver(peer, late)
                 if way.due_at is not None:
@@ -118,7 +118,7 @@ class LinkFaults:
                     self._lost_before += way.lost if stream is not self.published else 0
         self.is_active = any(stream.ways for stream in (self.outgoing, self.incoming, self.published))
 
-    def _add(self, order: FaultOrder, now: float) -> None:
+    def _add(self, order: FaultRequest, now: float) -> None:
         for (sender, receiver), rule in order.rules:
             if sender == self._me and "sender" in order.ends:
                 peer, streams = self.peers[receiver], [self.outgoing, self.published]
@@ -127,7 +127,7 @@ class LinkFaults:
             else:
                 continue
             for stream in streams:
-                way = stream.ways.setdefault(peer, FaultyWay(self._random))
+                way = stream.ways.setdefault(peer, FaultyDirection(self._random))
                 way.add(rule)
             if any(peer in stream.ways and stream.ways[peer].is_cut for stream in (self.outgoing, self.incoming)):
                 self.cut_since.setdefault(peer, now)

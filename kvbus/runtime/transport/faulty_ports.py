@@ -13,7 +13,7 @@ from time import monotonic
 
 import zmq
 
-from kvbus.core.faults.link_rules import FaultyWay
+from kvbus.core.faults.link_rules import FaultyDirection
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.dialing import Dialer
@@ -61,8 +61,8 @@ class FaultyPeerPort(PeerPort):
         self._late: list[tuple[NodeIndex, bytes]] = []
         # Peers whose link was taken down by a partition. A peer stays in the first set until it accepts this node's
         # hello, and in the second until this node accepts the peer's hello.
-        self._ended: dict[NodeIndex, None] = {}
-        self._unheard: dict[NodeIndex, None] = {}
+        self._awaiting_welcome: dict[NodeIndex, None] = {}
+        self._awaiting_hello: dict[NodeIndex, None] = {}
         faults.outgoing.deliver = self._send_parts
         faults.incoming.deliver = self._receive_late
 
@@ -77,7 +77,7 @@ class FaultyPeerPort(PeerPort):
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
         """Send the frames that the rules let through. Return False only if the link is down or its queue is full."""
         if self._faults.is_active and peer in self.sockets and self.sockets[peer].up:
-            passing = self._faults.taken(self._faults.outgoing, peer, frames, monotonic())
+            passing = self._faults.apply_rules(self._faults.outgoing, peer, frames, monotonic())
             return self._send_parts(peer, passing)
         # Name the base class explicitly. On this hot path, super() would cost more than the flag check.
         return PeerPort.send(self, peer, frames)
@@ -88,60 +88,60 @@ class FaultyPeerPort(PeerPort):
         for peer, since in self._faults.cut_since.items():
             if peer not in self.sockets:
                 continue
-            if now - since >= self._silence_seconds and (self.sockets[peer].up or peer not in self._ended):
-                self._end(peer)
-        for peer in list(self._ended):
+            if now - since >= self._silence_seconds and (self.sockets[peer].up or peer not in self._awaiting_welcome):
+                self._take_link_down(peer)
+        for peer in list(self._awaiting_welcome):
             link = self.sockets.get(peer)
             if link is None or link.up:
-                del self._ended[peer]
+                del self._awaiting_welcome[peer]
             elif link.connected and now - link.hello_at >= _REHELLO_SECONDS:
-                self._say_hello(peer, link, now)
+                self._send_hello(peer, link, now)
         return super().watch(now)
 
-    def _end(self, peer: NodeIndex) -> None:
-        self._ended[peer] = None
-        self._unheard[peer] = None
-        self._down(peer, "injected network partition")
+    def _take_link_down(self, peer: NodeIndex) -> None:
+        self._awaiting_welcome[peer] = None
+        self._awaiting_hello[peer] = None
+        self._mark_down(peer, "injected network partition")
         for routing_id in [known for known, member in self._senders.items() if member == peer]:
             self._answer(routing_id, encode_refusal(_REASON))
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
-        if not (self._faults.is_active or self._unheard):
+        if not (self._faults.is_active or self._awaiting_hello):
             return PeerPort._drain(self, frames)
         arrived: list[tuple[NodeIndex, bytes]] = []
         more_waits = super()._drain(arrived)
         now = monotonic()
         for peer, frame in arrived:
-            if peer not in self._unheard:
-                frames += [(peer, each) for each in self._faults.taken(self._faults.incoming, peer, [frame], now)]
+            if peer not in self._awaiting_hello:
+                frames += [(peer, each) for each in self._faults.apply_rules(self._faults.incoming, peer, [frame], now)]
         return more_waits
 
-    def _say_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
+    def _send_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
         if peer in self._faults.cut_since:
             link.hello_at = now
         else:
-            super()._say_hello(peer, link, now)
+            super()._send_hello(peer, link, now)
 
     def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
         if sender in self._faults.cut_since:
             return
-        self._unheard.pop(sender, None)
-        self._forget(sender, self._faults.incoming.ways)
+        self._awaiting_hello.pop(sender, None)
+        self._drop_delayed_frames(sender, self._faults.incoming.ways)
         super()._admit(routing_id, sender, fills)
         link = self.sockets[sender]
         if link.connected and not link.up and self._watched_at - link.hello_at >= _REHELLO_SECONDS:
             # The peer was healed. If the fault was never configured on this node, the peer's hello is the only sign
             # that the partition is over.
-            self._say_hello(sender, link, self._watched_at)
+            self._send_hello(sender, link, self._watched_at)
 
-    def _down(self, peer: NodeIndex, reason: str) -> None:
-        self._forget(peer, self._faults.outgoing.ways)
-        super()._down(peer, reason)
+    def _mark_down(self, peer: NodeIndex, reason: str) -> None:
+        self._drop_delayed_frames(peer, self._faults.outgoing.ways)
+        super()._mark_down(peer, reason)
 
-    def _forget(self, peer: NodeIndex, ways: dict[NodeIndex, FaultyWay]) -> None:
+    def _drop_delayed_frames(self, peer: NodeIndex, ways: dict[NodeIndex, FaultyDirection]) -> None:
         way = ways.get(peer)
         if way is not None:
-            way.forget()
+            way.drop_held()
 
     def _send_parts(self, peer: NodeIndex, frames: list[bytes]) -> bool:
         parts = [frames[start : start + MAX_FRAMES] for start in range(0, len(frames), MAX_FRAMES)]
@@ -167,7 +167,7 @@ class FaultyGossipPort(GossipPort):
     ) -> None:
         super().__init__(publisher, topic=topic)
         self._faults = faults
-        self._left: dict[NodeIndex, None] = {}
+        self._suspended: dict[NodeIndex, None] = {}
         faults.published.deliver = self._publish_late
 
     def publish(self, topic: bytes, frame: bytes) -> None:
@@ -176,25 +176,25 @@ class FaultyGossipPort(GossipPort):
         if peer is None:
             super().publish(topic, frame)
             return
-        for each in self._faults.taken(self._faults.published, peer, [frame], monotonic()):
+        for each in self._faults.apply_rules(self._faults.published, peer, [frame], monotonic()):
             super().publish(topic, each)
 
     def receive(self, frames: list[bytes]) -> None:
         """Append the gossip that has arrived from publishers that are not partitioned from this node."""
-        if self._faults.is_active or self._left:
-            self._follow_cuts()
+        if self._faults.is_active or self._suspended:
+            self._apply_partitions()
         super().receive(frames)
 
-    def _follow_cuts(self) -> None:
+    def _apply_partitions(self) -> None:
         ways = self._faults.incoming.ways
         for peer, subscription in self.subscriptions.items():
             is_cut = peer in ways and ways[peer].is_cut
-            if is_cut and peer not in self._left:
-                self._left[peer] = None
-                subscription.dialer.hold()
-            elif not is_cut and peer in self._left:
-                del self._left[peer]
-                subscription.dialer.release()
+            if is_cut and peer not in self._suspended:
+                self._suspended[peer] = None
+                subscription.dialer.suspend()
+            elif not is_cut and peer in self._suspended:
+                del self._suspended[peer]
+                subscription.dialer.resume()
 
     def _publish_late(self, peer: NodeIndex, frames: list[bytes]) -> None:
         topic = next(name for name, index in self._faults.peers.items() if index == peer)

@@ -36,7 +36,7 @@ class GossipPort:
         subscription.socket.setsockopt(zmq.SUBSCRIBE, self._topic)
         self.subscriptions[peer] = subscription
 
-    def shut(self, peer: NodeIndex) -> None:
+    def close_peer(self, peer: NodeIndex) -> None:
         """Close the subscription to ``peer``."""
         self.subscriptions.pop(peer).dialer.close()
 

@@ -38,14 +38,14 @@ _MESSAGES_A_TICK = 512
 _BYTES_A_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
-_AT_ONCE = int(zmq.NOBLOCK)
-_AT_ONCE_WITH_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+_NOBLOCK = int(zmq.NOBLOCK)
+_NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _REHELLO_SECONDS = 2.0
 _MAX_CONNECTIONS = 1024
 # Any process that can reach the port can cause refusals, so their logging is rate-limited.
-_REFUSALS_LOGGED_A_SECOND = 10
+_MAX_REFUSAL_LOGS_PER_SECOND = 10
 _THIS_NODE = ""
-_STRANGER = "?"
+_UNKNOWN_PEER = "?"
 
 
 class PeerSocket:
@@ -90,7 +90,7 @@ class PeerPort:
         self.refusals: dict[str, str] = {}
         # The last logged reason for each pair of refusing node and refused node.
         self._logged_refusals: dict[tuple[str, str], str] = {}
-        self._refusals_to_log = _REFUSALS_LOGGED_A_SECOND
+        self._refusals_to_log = _MAX_REFUSAL_LOGS_PER_SECOND
         self._refilled_at = 0.0
         self._changes: list[tuple[NodeIndex, bool]] = []
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
@@ -109,9 +109,9 @@ class PeerPort:
         socket = open_socket(self._context, zmq.DEALER, self._settings)
         self.sockets[peer] = PeerSocket(socket, self._dialer(socket, address))
 
-    def shut(self, peer: NodeIndex) -> None:
+    def close_peer(self, peer: NodeIndex) -> None:
         """Close the link to a peer that has left or moved, and accept no more data from it."""
-        self._down(peer, "it has left or moved")
+        self._mark_down(peer, "it has left or moved")
         self.sockets.pop(peer).dialer.close()
         self.refusals.pop(self._names[peer], None)
         for routing_id in [known for known, member in self._senders.items() if member == peer]:
@@ -140,16 +140,16 @@ class PeerPort:
         receive, senders = self._router.recv, self._senders
         size = 0
         for _ in range(_MESSAGES_A_TICK):
-            routing_id = receive(_AT_ONCE)
+            routing_id = receive(_NOBLOCK)
             # A ROUTER always delivers a frame after the routing id. ``part.more`` is cheaper than getsockopt.
-            part = receive(_AT_ONCE, copy=False)
+            part = receive(_NOBLOCK, copy=False)
             message = [part.bytes]
             while part.more:
-                part = receive(_AT_ONCE, copy=False)
+                part = receive(_NOBLOCK, copy=False)
                 message.append(part.bytes)
             sender = senders.get(routing_id)
             if sender is None or message[0][:1] == _HELLO_BYTE:
-                self._greet(routing_id, message[0])
+                self._on_hello(routing_id, message[0])
             elif len(message) > MAX_FRAMES:
                 self.dropped_messages_total += 1
             else:
@@ -171,17 +171,17 @@ class PeerPort:
         if link is None or not link.up:
             return False
         if max(map(len, frames)) > MAX_FRAME_BYTES:
-            frames = self._small_enough(peer, frames)
+            frames = self._drop_oversized(peer, frames)
             if not frames:
                 return False
         try:
             last = len(frames) - 1
             for i in range(last):
-                link.send(frames[i], _AT_ONCE_WITH_MORE)
-            link.send(frames[last], _AT_ONCE)
+                link.send(frames[i], _NOBLOCK_SNDMORE)
+            link.send(frames[last], _NOBLOCK)
         except zmq.ZMQError:
             self.dropped_messages_total += 1
-            self._down(peer, "its queue is full or the connection is gone")
+            self._mark_down(peer, "its queue is full or the connection is gone")
             return False
         return True
 
@@ -193,12 +193,12 @@ class PeerPort:
     def watch(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
         if now - self._refilled_at >= 1.0:
-            self._refilled_at, self._refusals_to_log = now, _REFUSALS_LOGGED_A_SECOND
+            self._refilled_at, self._refusals_to_log = now, _MAX_REFUSAL_LOGS_PER_SECOND
         for peer, link in self.sockets.items():
-            self._follow_connection(peer, link, now)
-            self._follow_handshake(peer, link)
+            self._poll_connection(peer, link, now)
+            self._poll_handshake(peer, link)
             if link.connected and not link.up and now - link.hello_at >= _REHELLO_SECONDS:
-                self._say_hello(peer, link, now)
+                self._send_hello(peer, link, now)
             if link.dialer.watch(now, is_connected=link.connected, is_welcome=link.up):
                 self._disconnected(peer, link)
         return bool(self._changes or self._fences or self.has_left)
@@ -209,44 +209,44 @@ class PeerPort:
             link.dialer.close()
         self._router.close(0)
 
-    def _small_enough(self, peer: NodeIndex, frames: Sequence[bytes]) -> list[bytes]:
+    def _drop_oversized(self, peer: NodeIndex, frames: Sequence[bytes]) -> list[bytes]:
         kept = [frame for frame in frames if len(frame) <= MAX_FRAME_BYTES]
         self.dropped_messages_total += len(frames) - len(kept)
         largest = max(map(len, frames))
         self._log("frame_too_large", {"peer": self._names[peer], "bytes": largest, "limit_bytes": MAX_FRAME_BYTES})
         return kept
 
-    def _follow_connection(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
+    def _poll_connection(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
         for is_connected in link.dialer.events():
             if is_connected:
                 self.refusals.pop(self._names[peer], None)
                 link.connected = True
-                self._down(peer, "reconnected")
-                self._say_hello(peer, link, now)
+                self._mark_down(peer, "reconnected")
+                self._send_hello(peer, link, now)
             else:
                 self._disconnected(peer, link)
 
     def _disconnected(self, peer: NodeIndex, link: PeerSocket) -> None:
         self.refusals.pop(self._names[peer], None)
         link.connected = False
-        self._down(peer, "disconnected")
+        self._mark_down(peer, "disconnected")
 
-    def _follow_handshake(self, peer: NodeIndex, link: PeerSocket) -> None:
+    def _poll_handshake(self, peer: NodeIndex, link: PeerSocket) -> None:
         while has_message(link.socket):
             frame = link.socket.recv(zmq.NOBLOCK)
             if frame[:1] == bytes([WELCOME]):
                 if link.connected and not link.up:
-                    self._take_welcome(peer, link, frame)
+                    self._on_welcome(peer, link, frame)
             elif frame[:1] in (bytes([REFUSED]), bytes([FENCED]), bytes([LEFT])):
-                self._take_refusal(self._names[peer], frame[0], frame[1:].decode(errors="replace"))
-                self._down(peer, "refused")
+                self._on_refusal(self._names[peer], frame[0], frame[1:].decode(errors="replace"))
+                self._mark_down(peer, "refused")
 
-    def _take_welcome(self, peer: NodeIndex, link: PeerSocket, frame: bytes) -> None:
+    def _on_welcome(self, peer: NodeIndex, link: PeerSocket, frame: bytes) -> None:
         """Process a peer's welcome, and mark the link as up if this node also accepts the peer."""
         name = self._names[peer]
         try:
             fills, hello = decode_welcome(frame)
-            refusal = None if hello is None else self._judge(hello)
+            refusal = None if hello is None else self._check_hello(hello)
             reason = None if refusal is None else refusal.reason
         except PeerProtocolError as error:
             fills, hello, reason = False, None, str(error)
@@ -259,69 +259,69 @@ class PeerPort:
         if hello is not None:
             self._peer_epochs.append((peer, hello.epoch))
         self._log("link_up", {"peer": name})
-        self._joined(name, fills)
+        self._on_accepted(name, fills)
 
-    def _judge(self, hello: Hello) -> Refusal | None:
+    def _check_hello(self, hello: Hello) -> Refusal | None:
         """Return the reason for refusing a peer, or None. Persist any change in an accepted peer's identity."""
         before = self._handshake.known.get(hello.name)
-        refusal = self._handshake.judge(hello)
+        refusal = self._handshake.check_hello(hello)
         if refusal is None and self._handshake.known[hello.name] != before:
             self._on_known()
         return refusal
 
-    def _joined(self, name: str, fills: bool) -> None:
+    def _on_accepted(self, name: str, fills: bool) -> None:
         """Record that a peer has accepted this node. ``fills`` means that this node's data must be rebuilt."""
         self.refusals.pop(name, None)
         self._logged_refusals.pop((name, _THIS_NODE), None)
-        if self._handshake.welcomed(fills):
+        if self._handshake.handle_welcome(fills):
             self._on_known()
         self.is_filling = self._handshake.filling
 
-    def filled(self) -> None:
+    def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
         self.is_filling = False
-        self._handshake.filled()
+        self._handshake.mark_rebuilt()
         self._on_known()
 
-    def _take_refusal(self, name: str, kind: int, reason: str) -> None:
+    def _on_refusal(self, name: str, kind: int, reason: str) -> None:
         self.refusals[name] = reason
         if kind == FENCED:
             self._fences.append(reason)
         self.has_left = self.has_left or kind == LEFT
         self._log_refusal(name, _THIS_NODE, reason)
 
-    def _say_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
+    def _send_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
         link.hello_at = now
         try:
             link.socket.send(self._handshake.hello_to(self._names[peer]).encode(), zmq.NOBLOCK)
         except zmq.ZMQError:
             self._log("hello_not_sent", {"peer": self._names[peer]})
 
-    def _down(self, peer: NodeIndex, reason: str) -> None:
+    def _mark_down(self, peer: NodeIndex, reason: str) -> None:
         link = self.sockets[peer]
         if link.up:
             link.up = False
             self._changes.append((peer, False))
             self._log("link_down", {"peer": self._names[peer], "reason": reason})
 
-    def _greet(self, routing_id: bytes, first: bytes) -> None:
+    def _on_hello(self, routing_id: bytes, first: bytes) -> None:
         """Answer a hello, or any message on a connection without an accepted hello, with a welcome or a refusal."""
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1
-            self._refuse(routing_id, _STRANGER, Refusal("say hello first"))
+            self._refuse(routing_id, _UNKNOWN_PEER, Refusal("say hello first"))
             return
         try:
             hello = decode_hello(first)
         except PeerProtocolError as error:
-            self._refuse(routing_id, _STRANGER, Refusal(str(error)))
+            self._refuse(routing_id, _UNKNOWN_PEER, Refusal(str(error)))
             return
-        refusal = self._judge(hello)
+        refusal = self._check_hello(hello)
         if refusal is not None:
-            name = hello.name if hello.name in self._names else _STRANGER
+            name = hello.name if hello.name in self._names else _UNKNOWN_PEER
             self._refuse(routing_id, name, refusal)
             return
         self._logged_refusals.pop((_THIS_NODE, hello.name), None)
-        self._admit(routing_id, self._handshake.member(hello.name), self._handshake.is_to_fill(hello))
+        self._admit(routing_id, self._handshake.member(hello.name), self._handshake.needs_rebuild(hello))
 
     def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
         """Accept data from this connection, and stop accepting it from the member's older connections."""
@@ -332,7 +332,7 @@ class PeerPort:
         self._senders[routing_id] = sender
         self._reached_by.append(sender)
         if not self.sockets[sender].connected:
-            self.sockets[sender].dialer.is_there()
+            self.sockets[sender].dialer.dial_now()
         self._answer(routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), fills=fills))
 
     def _refuse(self, routing_id: bytes, name: str, refusal: Refusal) -> None:

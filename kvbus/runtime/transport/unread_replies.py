@@ -13,7 +13,7 @@ ZeroMQ reports when a tracked reply, and therefore every earlier one, has been s
 """
 UNREAD_BYTES = 16 << 20
 """The unread bytes per client above which its reads are rejected. A single reply of any size is always allowed."""
-_MOST_CLIENTS = 1024
+_MAX_CLIENTS = 1024
 _STUCK_SECONDS = 1.0
 _REFUSALS = 1024
 """A client gets no further rejections after this many if it has also read nothing for ``_STUCK_SECONDS``."""
@@ -43,7 +43,7 @@ class Backlog:
             self._refusals = 0
         return self.fresh_bytes + sum(waiting for _, waiting, _ in tracked)
 
-    def takes_refusal(self, now: float) -> bool:
+    def should_send_rejection(self, now: float) -> bool:
         """Count a rejected request, and return whether sending the rejection to the client is worthwhile."""
         self._refusals += 1
         if self._refusals <= _REFUSALS or not self.tracked or now - self.tracked[0][2] < _STUCK_SECONDS:
@@ -72,7 +72,7 @@ class UnreadReplies:
         """Return the client's backlog, creating it if necessary."""
         backlog = self._backlogs.get(client)
         if backlog is None:
-            if len(self._backlogs) >= _MOST_CLIENTS:
+            if len(self._backlogs) >= _MAX_CLIENTS:
                 # ZeroMQ does not report disconnects here, so drop the backlogs that have no tracked reply pending.
                 known = self._backlogs.items()
                 self._backlogs = {name: each for name, each in known if each.unread_bytes() and each.tracked}
@@ -83,15 +83,15 @@ class UnreadReplies:
         """Return whether the client was connected at its last reply. Its requests can outlive the connection."""
         return client in self._backlogs
 
-    def lost(self, client: bytes, now: float, *, is_gone: bool) -> None:
+    def record_dropped_reply(self, client: bytes, now: float, *, is_gone: bool) -> None:
         """Record that a reply was dropped because the client has disconnected or its send queue is full."""
         if is_gone:
             self._backlogs.pop(client, None)
-        if len(self.behind) >= _MOST_CLIENTS:
+        if len(self.behind) >= _MAX_CLIENTS:
             self.behind.clear()
         self.behind[client] = now
 
-    def has_read(self, client: bytes) -> bool:
+    def has_caught_up(self, client: bytes) -> bool:
         """Lift the restriction on a client whose backlog is down to half the limit, and return whether it was
         lifted.
         """

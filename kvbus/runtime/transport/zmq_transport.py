@@ -27,7 +27,7 @@ from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPor
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import Log, SocketSettings, bind, open_context, open_socket
-from kvbus.system.dns import HostNames, Resolve, resolve
+from kvbus.system.dns import Resolve, Resolver, resolve
 from kvbus.wire.client_requests import Intake
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES
@@ -37,7 +37,7 @@ _WAITING_REPLIES = 16_384
 _LAST_REPLIES_MS = 300
 # A request that exceeds the size limit by at most this much gets an error reply. A larger request is not read, and
 # ZeroMQ closes its connection.
-_TOLD_TOO_LARGE_BYTES = 1 << 20
+_OVERSIZE_MARGIN_BYTES = 1 << 20
 # Gossip uses slow heartbeats, because no request waits for these connections and each ping wakes up two processes.
 _GOSSIP = SocketSettings(message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000)
 _NO_FAULTS = (
@@ -92,8 +92,8 @@ class ZmqTransport:
         self._handshake = handshake
         self._metrics = metrics
         self._log = log
-        self.more_waits = False
-        clients = SocketSettings(message_bytes=request_bytes + _TOLD_TOO_LARGE_BYTES, high_water=_WAITING_REPLIES)
+        self.has_pending_input = False
+        clients = SocketSettings(message_bytes=request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_WAITING_REPLIES)
         peers = SocketSettings(message_bytes=MAX_FRAME_BYTES)
         self._client_socket = open_socket(self._context, zmq.ROUTER, clients)
         self._peer_socket = open_socket(self._context, zmq.ROUTER, peers)
@@ -119,8 +119,8 @@ class ZmqTransport:
         self._faults = LinkFaults(names[me], names, Random()) if faults_enabled else None
         peer_port = PeerPort if self._faults is None else partial(FaultyPeerPort, self._faults)
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
-        show_key = no_key if self._authenticator is None else self._authenticator.keys.show
-        self._dialer = partial(Dialer, HostNames(resolve), log, show_key=show_key)
+        show_key = no_key if self._authenticator is None else self._authenticator.keys.configure_client
+        self._dialer = partial(Dialer, Resolver(resolve), log, show_key=show_key)
         self._clients = ClientPort(self._client_socket, intake, reply_bytes, metrics, self._connections)
         self._peers = peer_port(
             self._context,
@@ -133,21 +133,21 @@ class ZmqTransport:
             on_known=on_known,
         )
         self._gossip = gossip_port(publisher, topic=names[me].encode())
-        self.follow(lambda descriptor: None)
+        self.sync_links(lambda descriptor: None)
 
-    def follow(self, forget: Callable[[int], object]) -> None:
+    def sync_links(self, forget: Callable[[int], object]) -> None:
         """Open and close links to match the current topology. ``forget`` receives each descriptor before it closes.
 
         Raises:
             ConfigError: The process's limit on open files is too low for the required sockets.
         """
-        self._handshake.renewed()
+        self._handshake.topology_changed()
         self._names[:] = [member.name for member in self._topology.members]
         if self._faults is not None:
-            self._faults.follow()
+            self._faults.refresh_peers()
         try:
             for peer, member in enumerate(self._topology.members):
-                self._meet(NodeIndex(peer), member, forget)
+                self._sync_link(NodeIndex(peer), member, forget)
         except zmq.ZMQError as error:
             if error.errno != EMFILE:
                 raise
@@ -156,7 +156,7 @@ class ZmqTransport:
                 "(ulimit -n, LimitNOFILE)"
             ) from error
 
-    def _meet(self, peer: NodeIndex, member: Member, forget: Callable[[int], object]) -> None:
+    def _sync_link(self, peer: NodeIndex, member: Member, forget: Callable[[int], object]) -> None:
         is_there = self._topology.living >> peer & 1 and peer != self._me
         addresses = (member.peer, member.gossip) if is_there else None
         if self._addresses.get(peer) == addresses:
@@ -165,8 +165,8 @@ class ZmqTransport:
             for link in (self._peers.sockets[peer], self._gossip.subscriptions[peer]):
                 forget(int(link.socket.getsockopt(zmq.FD)))
                 forget(link.dialer.descriptor)
-            self._peers.shut(peer)
-            self._gossip.shut(peer)
+            self._peers.close_peer(peer)
+            self._gossip.close_peer(peer)
         if addresses is not None:
             self._addresses[peer] = addresses
             self._peers.open(peer, member.peer)
@@ -178,10 +178,10 @@ class ZmqTransport:
         # Read clients first. A write that a peer sent before a client's write is then in the same tick, which stores it
         # before the client's write.
         more_requests = self._clients.receive()
-        self.more_waits = self._peers.receive(tick) or more_requests
-        for call in self._intake.hand_over(tick):
+        self.has_pending_input = self._peers.receive(tick) or more_requests
+        for call in self._intake.drain_into(tick):
             # This reply is sent after the socket's last poll, so it may consume the next edge-triggered notification.
-            self.more_waits = True
+            self.has_pending_input = True
             if isinstance(call.error, Overloaded):
                 self._metrics.shed_total += 1
             elif isinstance(call.error, Unauthorized):
@@ -191,9 +191,9 @@ class ZmqTransport:
             self._clients.reply(call)
         self._connections.report_disconnects(tick)
         if self._authenticator is not None and tick.node_requests:
-            self._log_orders(tick.node_requests)
+            self._log_admin_requests(tick.node_requests)
 
-    def _log_orders(self, requests: Sequence[NodeRequest]) -> None:
+    def _log_admin_requests(self, requests: Sequence[NodeRequest]) -> None:
         """Write an audit log entry for each admin request that changes the cluster."""
         for call in (request.call for request in requests):
             if call.op.startswith("admin.") and call.op != "admin.faults" and isinstance(call.origin, ClientOrigin):
@@ -212,13 +212,13 @@ class ZmqTransport:
         """Publish ``frame`` under ``topic``."""
         self._gossip.publish(topic, frame)
 
-    def obey(self, request: NodeRequest) -> None:
+    def handle_fault_request(self, request: NodeRequest) -> None:
         """Inject or clear link faults as a client requests, and send the reply."""
         call = request.call
         try:
             if self._faults is None:
                 raise Unsupported(_NO_FAULTS)
-            call.fields = self._faults.obey(call.op, request.fields, monotonic())
+            call.fields = self._faults.handle_request(call.op, request.fields, monotonic())
         except ClientError as error:
             call.fail(error)
         else:
@@ -226,7 +226,7 @@ class ZmqTransport:
                 self._log("faults_changed", {"op": call.op, "rules": len(self._faults.rules())})
         self.reply(call)
 
-    def wake_by(self, alarm: Callable[[float], None]) -> None:
+    def set_wake_callback(self, alarm: Callable[[float], None]) -> None:
         """Register a callback that schedules a :meth:`receive` at a monotonic time, when delayed frames are due."""
         if self._faults is not None:
             self._faults.alarm = alarm
@@ -252,12 +252,12 @@ class ZmqTransport:
         self._gossip.receive(frames)
         return frames
 
-    def hot_descriptors(self) -> list[int]:
+    def data_descriptors(self) -> list[int]:
         """Return the edge-triggered descriptors that become readable when messages arrive or clients disconnect."""
         sockets = (self._client_socket, self._peer_socket)
         return [*(int(socket.getsockopt(zmq.FD)) for socket in sockets), self._connections.descriptor()]
 
-    def rare_descriptors(self) -> list[int]:
+    def control_descriptors(self) -> list[int]:
         """Return the descriptors of handshakes and connection monitors. Gossip messages never wake the event loop."""
         links: list[Subscription | PeerSocket] = [*self._gossip.subscriptions.values(), *self._peers.sockets.values()]
         handshakes = [int(link.socket.getsockopt(zmq.FD)) for link in self._peers.sockets.values()]
@@ -278,9 +278,9 @@ class ZmqTransport:
         """Return the number of connections that failed authentication, by port and reason."""
         return {} if self._authenticator is None else self._authenticator.refused
 
-    def filled(self) -> None:
+    def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
-        self._peers.filled()
+        self._peers.rebuild_finished()
 
     def refusals(self) -> dict[str, str]:
         """Return the reason why each refused link was refused, by peer name."""

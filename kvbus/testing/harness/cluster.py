@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Self, cast
 
 from kvbus.client.sync.operations import BlockingOperations
-from kvbus.config.data_centres import spelt_out
-from kvbus.core.faults.partition_spec import Way, parted_ways
+from kvbus.config.data_centres import expand_dc_names
+from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
@@ -18,7 +18,7 @@ from kvbus.testing.history_file import write_history
 from kvbus.testing.recorder import Recorder
 
 PATIENCE_SECONDS = 30.0
-_MOVING_SECONDS = 120.0
+_REBALANCING_SECONDS = 120.0
 """The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
 
 
@@ -60,7 +60,7 @@ class Cluster(ABC):
     def __init__(self, names: Sequence[str]) -> None:
         self.names = list(names)
         self.recorder = Recorder()
-        self._cuts: dict[Trouble, list[Way]] = {}
+        self._network_partitions: dict[Trouble, list[LinkDirection]] = {}
         self._recorded = 0
 
     @abstractmethod
@@ -121,11 +121,11 @@ class Cluster(ABC):
         Raises:
             ConfigError: ``text`` does not describe a network partition.
         """
-        ways = parted_ways(spelt_out(text, self._dcs()), self.names)
-        cut = Trouble(lambda: self._end_cut(cut))
-        self._cuts[cut] = ways
+        ways = parse_partition(expand_dc_names(text, self._dcs()), self.names)
+        cut = Trouble(lambda: self._end_partition(cut))
+        self._network_partitions[cut] = ways
         try:
-            self._cut(ways)
+            self._apply_partition(ways)
         except BaseException:
             self.heal()
             raise
@@ -145,7 +145,7 @@ class Cluster(ABC):
 
     def heal(self) -> None:
         """Heal all network partitions."""
-        self._cuts.clear()
+        self._network_partitions.clear()
         self._heal()
 
     @abstractmethod
@@ -198,7 +198,7 @@ class Cluster(ABC):
         name = self._join()
         self.names.append(name)
         client = self.client(name)
-        self._wait(lambda: _moving(client), _MOVING_SECONDS)
+        self._wait(lambda: _pending_rebalancing(client), _REBALANCING_SECONDS)
         return name
 
     def leave(self, name: str) -> None:
@@ -215,8 +215,8 @@ class Cluster(ABC):
         """
         client = self.client(next((each for each in self.names if each != name and self.is_up(each)), name))
         client.admin("leave", {"name": name})
-        self._wait(lambda: _moving(client, name), _MOVING_SECONDS)
-        self._part(name)
+        self._wait(lambda: _pending_rebalancing(client, name), _REBALANCING_SECONDS)
+        self._remove_node(name)
         self.names.remove(name)
 
     @abstractmethod
@@ -270,7 +270,7 @@ class Cluster(ABC):
         Raises:
             NotConverged: The wait timed out.
         """
-        self._wait(self._unlinked, timeout_s)
+        self._wait(self._describe_down_links, timeout_s)
 
     def wait_converged(self, timeout_s: float = PATIENCE_SECONDS) -> None:
         """Wait until all peer links are up and all replicas hold the same data.
@@ -281,7 +281,7 @@ class Cluster(ABC):
         Raises:
             NotConverged: The wait timed out. The message lists the partitions that differ and their nodes.
         """
-        self._wait(lambda: self._unlinked() or self._differing(), timeout_s)
+        self._wait(lambda: self._describe_down_links() or self._describe_divergence(), timeout_s)
 
     @abstractmethod
     def close(self) -> None:
@@ -292,7 +292,7 @@ class Cluster(ABC):
         """Start a new node, wait until it is a member, and return its name."""
 
     @abstractmethod
-    def _part(self, name: str) -> None:
+    def _remove_node(self, name: str) -> None:
         """Stop a node that has left the cluster."""
 
     @abstractmethod
@@ -300,7 +300,7 @@ class Cluster(ABC):
         """Return the data centre of each node. The result may be empty if there is only one data centre."""
 
     @abstractmethod
-    def _cut(self, ways: Sequence[Way]) -> None: ...
+    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None: ...
 
     @abstractmethod
     def _heal(self) -> None: ...
@@ -313,30 +313,30 @@ class Cluster(ABC):
         """Wait until ``flaw`` returns an empty string. On timeout, raise :class:`NotConverged` with its last result."""
 
     @abstractmethod
-    def _unlinked(self) -> str:
+    def _describe_down_links(self) -> str:
         """Describe a node or link that is down. Return an empty string if all are up."""
 
     @abstractmethod
     def _stats(self, name: str) -> Mapping[str, object]:
         """Return a node's counters and gauges."""
 
-    def _learning(self) -> str:
+    def _describe_learners(self) -> str:
         """Describe the nodes that are still Raft learners. Return an empty string if there are none."""
         found = [name for name in self.names if self._stats(name).get("cp_learners")]
         return f"{', '.join(found)} must still rebuild CP data" if found else ""
 
     @abstractmethod
-    def _differing(self) -> str:
+    def _describe_divergence(self) -> str:
         """Describe the partitions whose replicas differ. Return an empty string if there are none."""
 
-    def _end_cut(self, cut: Trouble) -> None:
-        if self._cuts.pop(cut, None) is not None:
+    def _end_partition(self, cut: Trouble) -> None:
+        if self._network_partitions.pop(cut, None) is not None:
             self._heal()
-            for ways in self._cuts.values():
-                self._cut(ways)
+            for ways in self._network_partitions.values():
+                self._apply_partition(ways)
 
 
-def _moving(client: BlockingOperations, leaving: str | None = None) -> str:
+def _pending_rebalancing(client: BlockingOperations, leaving: str | None = None) -> str:
     """Describe pending rebalancing, or report that ``leaving`` is still a member. Return "" when both are done."""
     topology = client.topology()
     if moving := cast("Sequence[object]", topology["moving"]):

@@ -9,7 +9,7 @@ from typing import cast
 from kvbus.client import AsyncClient, Client
 from kvbus.client.machine.state_machine import Routing
 from kvbus.config.data_centres import Sites
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
 from kvbus.local.folder import LocalNode
@@ -18,8 +18,8 @@ from kvbus.local.temporary import TemporaryCluster
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, NotConverged
 
-_LOOK_SECONDS = 0.05
-_ORDER_MS = 2000
+_POLL_SECONDS = 0.05
+_ADMIN_DEADLINE_MS = 2000
 _START_SECONDS = 30.0
 _STEADY_SECONDS = 0.5
 
@@ -57,7 +57,7 @@ class RealCluster(Cluster):
         self._steady_since = 0.0
         super().__init__(list(self._processes.nodes))
         try:
-            self._wait(self._learning, _START_SECONDS)
+            self._wait(self._describe_learners, _START_SECONDS)
         except BaseException:
             self.close()
             raise
@@ -111,10 +111,10 @@ class RealCluster(Cluster):
         """Start a node, wait until it serves requests, and apply the active network partitions to it."""
         self._node(name)
         self._processes.launch(name)
-        self._wait(lambda: self._unready(name), _START_SECONDS)
-        self._processes.separate(name)
-        for ways in self._cuts.values():
-            self._cut(ways)
+        self._wait(lambda: self._describe_not_ready(name), _START_SECONDS)
+        self._processes.apply_dc_delay(name)
+        for ways in self._network_partitions.values():
+            self._apply_partition(ways)
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
@@ -124,8 +124,8 @@ class RealCluster(Cluster):
         """Resume a paused node (SIGCONT), and apply the active network partitions to it."""
         self._node(name).resume()
         self._heal()
-        for ways in self._cuts.values():
-            self._cut(ways)
+        for ways in self._network_partitions.values():
+            self._apply_partition(ways)
 
     def sleep(self, seconds: float) -> None:
         """Sleep in real time."""
@@ -152,13 +152,13 @@ class RealCluster(Cluster):
     def _join(self) -> str:
         return self._processes.add()
 
-    def _part(self, name: str) -> None:
+    def _remove_node(self, name: str) -> None:
         self._processes.remove(name)
 
     def _dcs(self) -> Mapping[str, str]:
         return self._processes.dcs
 
-    def _cut(self, ways: Sequence[Way]) -> None:
+    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None:
         self._processes.cut(ways)
 
     def _heal(self) -> None:
@@ -167,8 +167,8 @@ class RealCluster(Cluster):
     def _pause(self, name: str) -> None:
         self._node(name).pause()
 
-    def _unready(self, name: str) -> str:
-        said = self._processes.last_words(name)
+    def _describe_not_ready(self, name: str) -> str:
+        said = self._processes.exit_message(name)
         if said is not None:
             raise StartError(f"{name} exited during start-up: {said}")
         return "" if readiness(self._node(name).http) else f"{name} is not serving requests"
@@ -179,9 +179,9 @@ class RealCluster(Cluster):
         while said := flaw():
             if monotonic() >= end:
                 raise NotConverged(f"after {timeout_s:g} s: {said}")
-            sleep(_LOOK_SECONDS)
+            sleep(_POLL_SECONDS)
 
-    def _unlinked(self) -> str:
+    def _describe_down_links(self) -> str:
         for name in self.names:
             members = readiness(self._node(name).http).get("members")
             if not isinstance(members, dict):
@@ -190,9 +190,9 @@ class RealCluster(Cluster):
             away = [other for other in self.names if states.get(other) != "up"]
             if away:
                 return f"{name} has no link to {', '.join(away)}"
-        return self._unsteady()
+        return self._describe_recent_link_loss()
 
-    def _unsteady(self) -> str:
+    def _describe_recent_link_loss(self) -> str:
         """Report whether a link was lost recently. A node that was paused needs time to detect its lost links."""
         try:
             lost = tuple(self._stats(name)["links_lost_total"] for name in self.names)
@@ -203,10 +203,10 @@ class RealCluster(Cluster):
         return "" if monotonic() - self._steady_since >= _STEADY_SECONDS else "links were lost a moment ago"
 
     def _stats(self, name: str) -> Mapping[str, object]:
-        with self._processes.client(name, deadline_ms=_ORDER_MS) as client:
+        with self._processes.client(name, deadline_ms=_ADMIN_DEADLINE_MS) as client:
             return client.stats()
 
-    def _differing(self) -> str:
+    def _describe_divergence(self) -> str:
         for keyspace in self._keyspaces:
             try:
                 found = {name: self._digests(name, keyspace) for name in self.names}
@@ -218,6 +218,6 @@ class RealCluster(Cluster):
         return ""
 
     def _digests(self, name: str, keyspace: str) -> dict[int, str]:
-        with self._processes.client(name, keyspace=keyspace, deadline_ms=_ORDER_MS) as client:
+        with self._processes.client(name, keyspace=keyspace, deadline_ms=_ADMIN_DEADLINE_MS) as client:
             told = cast("Mapping[str, str]", client.admin("digests")["digests"])
         return {int(partition): digest for partition, digest in told.items()}

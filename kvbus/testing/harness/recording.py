@@ -63,7 +63,7 @@ class RecordingClient:
         entry = self._recorder.begin(
             self._clock(), self._number, "put", _text(key), value=_text(value), node=self._node
         )
-        return self._ended(entry, lambda: self.client.put(key, value, ctx=ctx, **options))
+        return self._call_and_record(entry, lambda: self.client.put(key, value, ctx=ctx, **options))
 
     def get(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
         """Call :meth:`kvbus.Client.get` and record the operation.
@@ -77,7 +77,7 @@ class RecordingClient:
             The client's reply.
         """
         entry = self._recorder.begin(self._clock(), self._number, "get", _text(key), node=self._node, final=final)
-        return self._ended(entry, lambda: self.client.get(key, **options), found=lambda reply: reply.values)
+        return self._call_and_record(entry, lambda: self.client.get(key, **options), found=lambda reply: reply.values)
 
     def delete(self, key: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.delete` and record the operation.
@@ -91,7 +91,7 @@ class RecordingClient:
             The client's reply.
         """
         entry = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
-        return self._ended(entry, lambda: self.client.delete(key, ctx=ctx, **options))
+        return self._call_and_record(entry, lambda: self.client.delete(key, ctx=ctx, **options))
 
     def cas(self, key: bytes, value: bytes | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.cas` and record the operation.
@@ -109,7 +109,7 @@ class RecordingClient:
         entry = self._recorder.begin(
             self._clock(), self._number, "cas", _text(key), value=text, expected=rev, node=self._node
         )
-        return self._ended(entry, lambda: self.client.cas(key, value, rev=rev, **options))
+        return self._call_and_record(entry, lambda: self.client.cas(key, value, rev=rev, **options))
 
     def add(self, key: bytes, element: bytes, **options: Unpack[WriteOptions]) -> PutReply:
         """Add an element to a set by reading its siblings and writing their union with the element.
@@ -129,7 +129,7 @@ class RecordingClient:
         def union(found: list[bytes]) -> bytes:
             return _SEPARATOR.join(sorted({*_elements(found), element}))
 
-        return self._ended(entry, lambda: self.client.modify(key, union, **options))
+        return self._call_and_record(entry, lambda: self.client.modify(key, union, **options))
 
     def elements(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> list[bytes]:
         """Read a set and record the operation.
@@ -143,7 +143,9 @@ class RecordingClient:
             The sorted elements.
         """
         entry = self._recorder.begin(self._clock(), self._number, "read", _text(key), node=self._node, final=final)
-        reply = self._ended(entry, lambda: self.client.get(key, **options), found=lambda got: _elements(got.values))
+        reply = self._call_and_record(
+            entry, lambda: self.client.get(key, **options), found=lambda got: _elements(got.values)
+        )
         return _elements(reply.values)
 
     def close(self) -> None:
@@ -158,7 +160,9 @@ class RecordingClient:
     ) -> None:
         self.close()
 
-    def _ended(self, entry: int, ask: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None) -> R:
+    def _call_and_record(
+        self, entry: int, ask: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None
+    ) -> R:
         try:
             reply = ask()
         except ClientError as error:

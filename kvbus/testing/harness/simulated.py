@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 
 from kvbus.config.data_centres import Sites
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
@@ -14,7 +14,7 @@ from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, NotConverged
 
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 _START_SECONDS = 30.0
 
 
@@ -40,7 +40,7 @@ class SimulatedCluster(Cluster):
         self.world = World(count, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
         super().__init__(self.world.names)
         self.world.settle()
-        self._wait(self._learning, _START_SECONDS)
+        self._wait(self._describe_learners, _START_SECONDS)
 
     @property
     def addresses(self) -> list[str]:
@@ -106,13 +106,13 @@ class SimulatedCluster(Cluster):
         self._wait(lambda: "" if name in self.world.processes else f"{name} is not a member yet", _START_SECONDS)
         return name
 
-    def _part(self, name: str) -> None:
+    def _remove_node(self, name: str) -> None:
         self.stop(name)
 
     def _dcs(self) -> Mapping[str, str]:
         return self.world.dcs()
 
-    def _cut(self, ways: Sequence[Way]) -> None:
+    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None:
         self.world.cut(ways)
 
     def _heal(self) -> None:
@@ -131,9 +131,9 @@ class SimulatedCluster(Cluster):
         while said := flaw():
             if self.now() >= end:
                 raise NotConverged(f"after {timeout_s:g} virtual seconds: {said}")
-            self.sleep(_LOOK_SECONDS)
+            self.sleep(_POLL_SECONDS)
 
-    def _unlinked(self) -> str:
+    def _describe_down_links(self) -> str:
         for name in self.names:
             process = self.world.processes[name]
             if not process.is_up or process.is_paused:
@@ -147,7 +147,7 @@ class SimulatedCluster(Cluster):
     def _stats(self, name: str) -> Mapping[str, object]:
         return self.world.processes[name].node.stats()
 
-    def _differing(self) -> str:
+    def _describe_divergence(self) -> str:
         keyspaces = self.world.processes[self.names[0]].config.keyspaces
         verdicts = (digests_converged(self.world.digests(name)) for name in keyspaces)
         return next((verdict.reason for verdict in verdicts if verdict.ok is False), "")

@@ -10,14 +10,14 @@ from kvbus.sim.world import World
 from kvbus.testing.history import Kind, Operation, Outcome
 from kvbus.testing.recorder import Asked, Recorder, Told
 from kvbus.testing.verdict import Verdict
-from kvbus.torture.fault_injector import Trouble
-from kvbus.torture.workloads.sets import FIRM_KEYS
+from kvbus.torture.fault_injector import FaultInjector
+from kvbus.torture.workloads.sets import STRICT_KEYS
 
 _HEALTHY_SHARE = 0.999
 _WRITES = ("put", "add")
 
 
-class ReachRecorder(Recorder):
+class AvailabilityRecorder(Recorder):
     """A recorder that also tracks which operations the cluster was required to answer.
 
     An operation is required only if its node and the key's owners were in the same steady state from its start to its
@@ -27,41 +27,41 @@ class ReachRecorder(Recorder):
     Final reads are exempt. So are operations that wait behind an earlier operation of the same client on the same key.
     """
 
-    def __init__(self, world: World, trouble: Trouble, header: Mapping[str, object]) -> None:
+    def __init__(self, world: World, trouble: FaultInjector, header: Mapping[str, object]) -> None:
         super().__init__(header)
         self._world = world
-        self._trouble = trouble
+        self._injector = trouble
         self._since: dict[int, tuple[list[str], float]] = {}
-        self._owed = self._given = 0
+        self._required = self._answered = 0
         self._refused: list[Operation] = []
 
     @property
-    def open_count(self) -> int:
+    def in_flight_count(self) -> int:
         """The number of operations in flight."""
-        return len(self._open)
+        return len(self._in_flight)
 
     def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[Asked]) -> int:
         """Record the invocation of an operation. See :meth:`Recorder.begin`."""
-        earlier = [self._operations[number] for number in self._open]
+        earlier = [self._operations[number] for number in self._in_flight]
         number = super().begin(at, client, op, key, **asked)
         node = asked.get("node")
         if node is not None and not asked.get("final") and (client, key) not in [(e.client, e.key) for e in earlier]:
-            owners = self.concerned(key)
-            if self.is_owed(node, owners, op, key):
+            owners = self.relevant_nodes(key)
+            if self.must_answer(node, owners, op, key):
                 nodes = [node, *owners]
-                self._since[number] = (nodes, self._trouble.changed_at(nodes))
+                self._since[number] = (nodes, self._injector.changed_at(nodes))
         return number
 
-    def concerned(self, key: str) -> list[str]:
+    def relevant_nodes(self, key: str) -> list[str]:
         """Return the nodes on which the availability of a key depends."""
         return self._world.owners("default", key.encode())
 
-    def is_owed(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
+    def must_answer(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
         """Return whether an operation sent to ``node`` now must be answered, provided that no fault intervenes."""
-        trouble = self._trouble
-        if key.startswith(FIRM_KEYS):
-            return trouble.steady_circle(node, owners)
-        return trouble.is_steady(node, owners) if op in _WRITES else trouble.steady_reach(node, owners) > 0
+        trouble = self._injector
+        if key.startswith(STRICT_KEYS):
+            return trouble.is_fully_connected(node, owners)
+        return trouble.is_steady(node, owners) if op in _WRITES else trouble.reachable_owner_count(node, owners) > 0
 
     def end(
         self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **told: Unpack[Told]
@@ -69,17 +69,19 @@ class ReachRecorder(Recorder):
         """Record the completion of an operation. See :meth:`Recorder.end`."""
         operation = super().end(number, at, outcome, found=found, **told)
         owed = self._since.pop(number, None)
-        if owed is not None and owed[1] == self._trouble.changed_at(owed[0]):
-            self._owed += 1
+        if owed is not None and owed[1] == self._injector.changed_at(owed[0]):
+            self._required += 1
             if operation.answered or operation.error == TooManySiblings.code:
-                self._given += 1
+                self._answered += 1
             else:
                 self._refused.append(operation)
         return operation
 
-    def reach(self) -> Verdict:
+    def verdict(self) -> Verdict:
         """Check that at least 99.9 % of the required operations were answered."""
-        share = self._given / self._owed if self._owed else 1.0
-        reason = f"{self._given} of {self._owed} operations that had to be answered were answered"
+        share = self._answered / self._required if self._required else 1.0
+        reason = f"{self._answered} of {self._required} operations that had to be answered were answered"
         details = tuple(f"{operation.key}: {operation.describe()}" for operation in self._refused[:5])
-        return Verdict(checker="reach", ok=share >= _HEALTHY_SHARE, reason=reason, judged=self._owed, details=details)
+        return Verdict(
+            checker="reach", ok=share >= _HEALTHY_SHARE, reason=reason, judged=self._required, details=details
+        )

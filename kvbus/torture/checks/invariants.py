@@ -7,14 +7,14 @@ from collections.abc import Collection, Sequence
 from kvbus.sim.world import World
 from kvbus.testing.history import Operation
 from kvbus.testing.verdict import Verdict
-from kvbus.torture.fault_injector import Trouble
+from kvbus.torture.fault_injector import FaultInjector
 
 
-def started(world: World, trouble: Trouble) -> Verdict:
+def started(world: World, trouble: FaultInjector) -> Verdict:
     """Check that every node recovered from its disk without unexplained corruption."""
     for name in world.names:
-        trouble.note_damage(name)
-    refused = trouble.refused_starts
+        trouble.check_corruption(name)
+    refused = trouble.recovery_failures
     reason = refused[0] if refused else "every node recovered from its disk"
     return Verdict(checker="recovery", ok=not refused, reason=reason, judged=len(world.names))
 
@@ -27,7 +27,7 @@ def settled(world: World) -> Verdict:
     return Verdict(checker="settled", ok=not open_at, reason=reason, judged=len(left))
 
 
-def honest(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
+def expected_errors(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
     """Check that every error code is in ``errors``."""
     odd = [each for each in operations if each.error is not None and each.error not in errors]
     reason = f"{odd[0].key}: {odd[0].describe()}" if odd else "every error is explained by the faults"

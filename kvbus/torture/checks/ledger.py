@@ -25,13 +25,15 @@ class Ledger:
         self._final_elements: Entries = {}
         self._final_values: Entries = {}
 
-    def shown(self, key: str, values: Sequence[bytes], elements: Iterable[str], *, is_final: bool = False) -> None:
+    def record_read(
+        self, key: str, values: Sequence[bytes], elements: Iterable[str], *, is_final: bool = False
+    ) -> None:
         """Record the result of a read. A final read is one of all replicas, made after the cluster has recovered."""
         _add(self._final_elements if is_final else self._shown, key, elements)
         if is_final:
             _add(self._final_values, key, map(bytes.decode, values))
 
-    def replaced(self, key: str, values: Iterable[bytes]) -> None:
+    def record_replaced(self, key: str, values: Iterable[bytes]) -> None:
         """Record the values that a client had seen before its acknowledged put."""
         _add(self._replaced, key, map(bytes.decode, values))
 

@@ -9,10 +9,10 @@ from kvbus.consensus.group import Group
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 
-_LOOK_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 
 
-class _Grouped(Protocol):
+class _RaftMode(Protocol):
     """A mode that keeps its data in Raft groups."""
 
     @property
@@ -21,7 +21,7 @@ class _Grouped(Protocol):
         ...
 
 
-class RaftGroups:
+class RaftInvariants:
     """Detects terms with two leaders, and followers whose logs end before their match index on the leader."""
 
     def __init__(self, world: World) -> None:
@@ -30,12 +30,12 @@ class RaftGroups:
         self._doubled: list[str] = []
         self._counted = 0
         self._lost: list[str] = []
-        self._look()
+        self._poll()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         name_of = self._world.name_of
         running = {name: process for name, process in self._world.processes.items() if process.is_up}
-        groups = {name: cast("_Grouped", process.node.modes["cp"]).groups for name, process in running.items()}
+        groups = {name: cast("_RaftMode", process.node.modes["cp"]).groups for name, process in running.items()}
         for name, replicas in groups.items():
             for number, group in replicas.items():
                 if group.lead is None:
@@ -55,7 +55,7 @@ class RaftGroups:
                             f"group {number}, term {term}: leader {name} expects {name_of(peer)} to have entry "
                             f"{follower.match}, but that log ends at {replica.log.last}"
                         )
-        self._world.timeline.at(self._world.timeline.now + _LOOK_SECONDS, self._look)
+        self._world.timeline.at(self._world.timeline.now + _POLL_SECONDS, self._poll)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the verdicts of both invariants."""

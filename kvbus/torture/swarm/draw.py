@@ -56,7 +56,7 @@ class SwarmNemesis(Nemesis):
     """Adds admin commands and faults that destroy data to the faults of the other themes."""
 
     def __init__(self, rng: Random, plan: Plan) -> None:
-        super().__init__(rng, plan.names(), plan.seconds, plan.laid_out())
+        super().__init__(rng, plan.names(), plan.seconds, plan.site_layout())
         self._founders, self._spares = self._names[: plan.nodes], self._names[plan.nodes :]
         self._keyspaces = [*plan.keyspaces(), *_ADDED_KEYSPACES]
 
@@ -72,7 +72,7 @@ class SwarmNemesis(Nemesis):
 
     def full_disks(self) -> Iterator[Fault]:
         """Keep disks full for long enough that background jobs run into them."""
-        for begin, end in self._spells(3.0, 12.0):
+        for begin, end in self._fault_periods(3.0, 12.0):
             name = self._rng.choice(self._names)
             yield Fault(begin, "fill_disk", {"node": name})
             yield Fault(end, "empty_disk", {"node": name})

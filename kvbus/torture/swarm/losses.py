@@ -6,7 +6,7 @@ from collections.abc import Callable
 from math import inf
 
 from kvbus.sim.world import World
-from kvbus.torture.fault_injector import Trouble
+from kvbus.torture.fault_injector import FaultInjector
 
 _REPAIR_SECONDS = 6.0
 """Replicas that have been connected and healthy for this long have caught up with each other."""
@@ -23,9 +23,9 @@ class Losses:
         ap_deletes_after: AP deletes that started earlier may be undone by a restored backup or a lost log tail.
     """
 
-    def __init__(self, world: World, trouble: Trouble) -> None:
+    def __init__(self, world: World, trouble: FaultInjector) -> None:
         self._world = world
-        self._trouble = trouble
+        self._injector = trouble
         # By node name: a function that reports whether the cluster has recovered from the loss.
         self._pending: dict[str, Callable[[], bool]] = {}
         self._disturbed_at: dict[str, float] = {}
@@ -39,7 +39,7 @@ class Losses:
             process = self._world.processes.get(name)
             if process is not None and process.is_up and not process.node.starting:
                 self._lacks_data[name] = process.node.lacks_data()
-            if not self._trouble.is_undisturbed(name):
+            if not self._injector.is_undisturbed(name):
                 self._disturbed_at[name] = self._world.timeline.now
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
 
@@ -56,7 +56,7 @@ class Losses:
         for partition, owners in enumerate(document.owners):
             move = document.moves.get(partition)
             complete = sum(not document.entries[owner].is_gone for owner in owners)
-            if complete - (move is not None and move.giver is None) < 2:
+            if complete - (move is not None and move.source is None) < 2:
                 return False
         others = [other for other in self._world.members() if other != name]
         return not any(other != name for other in self._pending) and not any(map(self._lacks_data.get, others))

@@ -15,7 +15,7 @@ from typing import NamedTuple, cast
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus.torture.fault_injector import Trouble
+from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.losses import Losses
 
@@ -42,8 +42,8 @@ class Operator:
     def __init__(self, plan: Plan, world: World, on_keyspace: Callable[[str, str], object]) -> None:
         """Create the operator. ``on_keyspace`` receives the name and mode of each keyspace that is added."""
         self._plan, self._world, self._on_keyspace = plan, world, on_keyspace
-        self.trouble = Trouble(world, plan.names())
-        self.losses = Losses(world, self.trouble)
+        self.injector = FaultInjector(world, plan.names())
+        self.losses = Losses(world, self.injector)
         self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
         self._backups: dict[NodeIndex, _Backup] = {}
         # Faults that wait until the cluster can survive them. Each returns True once it has been applied.
@@ -57,7 +57,7 @@ class Operator:
 
     def apply(self, fault: Fault) -> None:
         """Apply one fault. A fault that concerns a node that is not a member has no effect."""
-        kind, told = fault.kind, fault.told
+        kind, told = fault.kind, fault.params
         name, via = str(told.get("node", "")), str(told.get("via", ""))
         if kind in ("add_keyspace", "set_keyspace"):
             self._change_keyspace(kind, told, via)
@@ -65,7 +65,7 @@ class Operator:
             if name not in self._world.members() and not self._removals[name]:
                 self._join(name, via)
         elif not name:
-            self.trouble.apply(fault)
+            self.injector.apply(fault)
         elif not self._is_managed(name):
             return
         elif kind == "leave":
@@ -83,28 +83,28 @@ class Operator:
         elif kind == "lose_log_tail":
             self._defer(partial(self._begin_truncation, name, cast("int", told["bytes"])))
         elif name not in self._truncating:
-            self.trouble.apply(fault)
+            self.injector.apply(fault)
 
     def end_faults(self) -> None:
         """Heal the network, repair the machines and start every member that is down. No running node is restarted."""
         self._has_ended = True
         self._deferred.clear()
         self._truncating.clear()
-        self.trouble.apply(Fault(0.0, "heal"))
+        self.injector.apply(Fault(0.0, "heal"))
         for name in self._world.processes:
-            self.trouble.repair_machine(name)
-        self._tend()
+            self.injector.repair_machine(name)
+        self._reconcile_processes()
 
     def replace_corrupt_directories(self) -> None:
         """Give each member with corrupt tables an empty data directory, which is the remedy in the manual."""
-        for name in [each for each in self.trouble.corrupted if self._is_managed(each)]:
+        for name in [each for each in self.injector.corrupted if self._is_managed(each)]:
             self._install(name, None)
 
     def restart_all(self) -> None:
         """Cut the power of every member and start them again."""
         for name in self._world.members():
             self._world.lose_power(name)
-        self._tend()
+        self._reconcile_processes()
 
     def _is_managed(self, name: str) -> bool:
         return name in self._world.members() and name in self._world.processes and name not in self._joining
@@ -119,18 +119,18 @@ class Operator:
         deferred, self._deferred = self._deferred, []
         self._deferred = [attempt for attempt in deferred if not attempt()] + self._deferred
         if self._has_ended:
-            self._tend()
+            self._reconcile_processes()
         self._world.timeline.at(self._world.timeline.now + _POLL_SECONDS, self._poll)
 
-    def _tend(self) -> None:
+    def _reconcile_processes(self) -> None:
         """Start members that are down and stop former members."""
         world = self._world
         for name, process in list(world.processes.items()):
             if not self._is_managed(name):
                 self._stop_former_member(name)
             elif not process.is_up:
-                if not self.trouble.refused_starts:
-                    self.trouble.apply(Fault(0.0, "start", {"node": name}))
+                if not self.injector.recovery_failures:
+                    self.injector.apply(Fault(0.0, "start", {"node": name}))
             elif self.losses.is_pending(name) and not self._knows_a_member(name, process.topology.state.living()):
                 self._install(name, None)
 
@@ -163,7 +163,7 @@ class Operator:
         if name in self._world.processes:
             self._stop_former_member(name)
         self._joining.add(name)
-        self.trouble.corrupted.pop(name, None)
+        self.injector.corrupted.pop(name, None)
         self._world.skip_directory_wait()
         done = partial(self._joining.discard, name)
         self._world.join(name, done, via=via, refused=partial(self._join_again, name, via))
@@ -190,7 +190,7 @@ class Operator:
         world, losses = self._world, self.losses
         if not self._is_managed(name):
             return True
-        if any(other != name for other in (*self.trouble.corrupted, *self._truncating, *self._truncated)):
+        if any(other != name for other in (*self.injector.corrupted, *self._truncating, *self._truncated)):
             return False
         node, is_second_loss, begun = world.topology.index[name], not losses.can_lose(name), world.timeline.now
 
@@ -215,7 +215,7 @@ class Operator:
         if process.is_up and not self.losses.is_pending(name):
             self._world.kill(name)
             self._backups[process.index] = _Backup(deepcopy(process.disk), process.topology.state.living())
-            self.trouble.apply(Fault(0.0, "start", {"node": name}))
+            self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _replace(self, name: str, *, restores: bool) -> bool:
         if not self._is_managed(name):
@@ -232,7 +232,7 @@ class Operator:
         world = self._world
         process = world.processes[name]
         world.kill(name)
-        self.trouble.corrupted.pop(name, None)
+        self.injector.corrupted.pop(name, None)
         self.losses.add(name, partial(self._is_rebuilt, name, process.index))
         founders = [NodeIndex(node) for node in range(self._plan.nodes)]
         if backup is not None and self._knows_a_member(name, backup.members):
@@ -246,7 +246,7 @@ class Operator:
             self._join(name)
             return
         world.skip_directory_wait()
-        self.trouble.apply(Fault(0.0, "start", {"node": name}))
+        self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _knows_a_member(self, name: str, known: list[NodeIndex]) -> bool:
         """Return whether ``known`` includes a current member other than the node. Otherwise it needs ``join``."""
@@ -275,14 +275,14 @@ class Operator:
                 data[offset : offset + 4] = bytes(byte ^ 0x55 for byte in data[offset : offset + 4])
             offset -= len(data)
         self._world.tell(name, "table corrupted")
-        self.trouble.corrupted[name] = None
+        self.injector.corrupted[name] = None
 
         def is_repaired() -> bool:
             if self._world.topology.living >> process.index & 1:
-                if name in self.trouble.corrupted:
+                if name in self.injector.corrupted:
                     self.losses.weak_writes_after = self._world.timeline.now
-                return name not in self.trouble.corrupted
-            self.trouble.corrupted.pop(name, None)
+                return name not in self.injector.corrupted
+            self.injector.corrupted.pop(name, None)
             return not self._world.is_moving()
 
         self.losses.add(name, is_repaired)
@@ -316,7 +316,7 @@ class Operator:
             losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
             losses.ap_deletes_after = world.timeline.now
             self._truncated[name] = None
-            self.trouble.apply(Fault(0.0, "start", {"node": name}))
+            self.injector.apply(Fault(0.0, "start", {"node": name}))
         self._truncating.discard(name)
         return True
 

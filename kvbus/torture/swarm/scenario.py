@@ -8,7 +8,7 @@ from functools import partial
 from random import Random
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
@@ -23,7 +23,7 @@ from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.session import Session
-from kvbus.torture.workloads.registers import PATIENCE_SECONDS, RegisterClient
+from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.watcher import Watcher
 
 _POLL_SECONDS = 0.5
@@ -101,7 +101,7 @@ class _Workload:
             timeline.at(timeline.now + self._rng.expovariate(self._plan.rate), partial(self._act, end))
 
 
-class SwarmScene:
+class SwarmScenario:
     """One run of a swarm plan."""
 
     def __init__(self, plan: Plan, world: World) -> None:
@@ -118,7 +118,7 @@ class SwarmScene:
         operations = sorted((each for load in self._workloads for each in load.operations()), key=lambda op: op.start)
         return History(tuple(operations), {"seed": self._plan.seed, "mode": self._plan.mode, "theme": self._plan.theme})
 
-    def play(self) -> None:
+    def run(self) -> None:
         """Run the plan up to the final reads."""
         plan, world, operator, timeline = self._plan, self._world, self._operator, self._world.timeline
         self._connect()
@@ -131,7 +131,7 @@ class SwarmScene:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         for fault in plan.faults:
             timeline.at(timeline.now + fault.at, partial(operator.apply, fault))
-        timeline.run(plan.seconds + PATIENCE_SECONDS)
+        timeline.run(plan.seconds + CLIENT_TIMEOUT_SECONDS)
         operator.end_faults()
         if not self._recover("after the faults stopped"):
             return
@@ -148,16 +148,16 @@ class SwarmScene:
         self._wait(_CONVERGENCE_SECONDS, self._has_converged)
         for workload in self._workloads:
             workload.read_all()
-        timeline.run(PATIENCE_SECONDS + _POLL_SECONDS)
+        timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         # The watcher keeps sending requests, so the nodes are idle only between two of them.
-        timeline.run(PATIENCE_SECONDS, until=lambda: invariants.settled(world).passed)
+        timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Check the run. If the cluster did not recover, the data are not checked."""
         operator, operations = self._operator, self.history().operations
         reason = self._stuck or "rebalancing finished and every member became ready"
         verdicts = [
-            invariants.started(self._world, operator.trouble),
+            invariants.started(self._world, operator.injector),
             Verdict(checker="recovered", ok=not self._stuck, reason=reason, judged=1),
             self._one_mode(),
         ]
@@ -165,7 +165,7 @@ class SwarmScene:
             return tuple(verdicts)
         was_corrupted = any(fault.kind == "corrupt_table" for fault in self._plan.faults)
         verdicts += [
-            invariants.honest(operations, (*_EXPECTED_ERRORS, *["corrupt"] * was_corrupted)),
+            invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *["corrupt"] * was_corrupted)),
             _final_reads(operations),
             invariants.settled(self._world),
             *self._convergence(),
@@ -203,7 +203,7 @@ class SwarmScene:
 
     def _recover(self, when: str) -> bool:
         """Wait until the cluster is stable, and return whether it became stable in time."""
-        self._wait(_RECOVERY_SECONDS, lambda: not self._unfinished() or bool(self._operator.trouble.refused_starts))
+        self._wait(_RECOVERY_SECONDS, lambda: not self._unfinished() or bool(self._operator.injector.recovery_failures))
         if unfinished := self._unfinished():
             self._stuck = f"{when}: {unfinished}"
         return not unfinished
@@ -217,7 +217,7 @@ class SwarmScene:
             return f"{', '.join(down)} did not start"
         if world.open_orders:
             return f"{world.open_orders} admin commands were neither applied nor refused"
-        if moves := moving(topology.state):
+        if moves := pending_moves(topology.state):
             return f"rebalancing did not finish: {len(moves)} replicas have not moved"
         if leaving := world.leaving():
             return f"{', '.join(leaving)} did not finish leaving"
@@ -231,7 +231,7 @@ class SwarmScene:
         """Return whether a member is ready, or has a corrupt table that blocks its rebuild until it is replaced."""
         node = self._world.processes[name].node
         is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
-        return node.is_ready() or (is_rebuilding and name in self._operator.trouble.corrupted)
+        return node.is_ready() or (is_rebuilding and name in self._operator.injector.corrupted)
 
     def _one_mode(self) -> Verdict:
         """Check that the cluster confirmed one mode for each keyspace, and that every member serves that mode."""

@@ -9,7 +9,7 @@ from typing import cast
 from kvbus.sim.plain_client import Fields, PlainClient, Then
 from kvbus.sim.world import World
 from kvbus.testing.history import Outcome
-from kvbus.torture.workloads.registers import DEADLINE_MS, PATIENCE_SECONDS
+from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, DEADLINE_MS
 
 
 class Session:
@@ -42,7 +42,7 @@ class Session:
     def ask(self, node: str, fields: Fields, then: Then) -> None:
         """Send one request. ``then`` receives the reply, or None if no reply arrives."""
         request = {**fields, "ks": self.keyspace, "deadline_ms": DEADLINE_MS}
-        self.connection(node).ask(request, then, patience=PATIENCE_SECONDS)
+        self.connection(node).ask(request, then, patience=CLIENT_TIMEOUT_SECONDS)
 
     def ask_batch(self, node: str, fields: Fields, thens: Sequence[Then]) -> None:
         """Send an ``mget`` or ``mput``. Each function in ``thens`` receives the reply for one key."""

@@ -16,10 +16,10 @@ from kvbus.testing.history import Kind, Outcome
 from kvbus.testing.recorder import Recorder
 
 DEADLINE_MS = 2000
-PATIENCE_SECONDS = DEADLINE_MS / 1000 + 0.25
+CLIENT_TIMEOUT_SECONDS = DEADLINE_MS / 1000 + 0.25
 _KEY_SECONDS = 4.0
 _ABSENT = 0
-_MOST_OPEN = 4
+_MAX_IN_FLIGHT = 4
 """The limit on requests in flight per client. Writes with unknown outcomes slow the linearizability search."""
 
 
@@ -51,7 +51,7 @@ class RegisterClient:
     def work(self, seconds: float, rate: float) -> None:
         """Issue about ``rate`` operations per second for ``seconds``, or fewer while replies are outstanding."""
         self._begun = self._timeline.now
-        self._go_on(self._begun + seconds, rate)
+        self._schedule_next(self._begun + seconds, rate)
 
     def get(self, key: str, then: Callable[[int], object] = lambda rev: None, *, final: bool = False) -> None:
         """Read a key. If the read succeeds, ``then`` receives the revision."""
@@ -63,17 +63,17 @@ class RegisterClient:
         numbers = {key: self._begin("get", key, final=True) for key in keys}
         self._next_page(numbers, {}, None)
 
-    def _go_on(self, end: float, rate: float) -> None:
+    def _schedule_next(self, end: float, rate: float) -> None:
         wait = self._rng.expovariate(rate)
         if self._timeline.now + wait < end:
             self._timeline.at(self._timeline.now + wait, partial(self._act, end, rate))
 
     def _act(self, end: float, rate: float) -> None:
-        if self._open < _MOST_OPEN:
-            self._do_something()
-        self._go_on(end, rate)
+        if self._open < _MAX_IN_FLIGHT:
+            self._random_operation()
+        self._schedule_next(end, rate)
 
-    def _do_something(self) -> None:
+    def _random_operation(self) -> None:
         rng = self._rng
         era = int((self._timeline.now - self._begun) / _KEY_SECONDS)
         keys = [f"{era}-{number}" for number in rng.sample(range(self._keys), min(3, self._keys))]
@@ -81,11 +81,11 @@ class RegisterClient:
         if draw < 0.35:
             self.get(keys[0])
         elif draw < 0.42:
-            self._get_together(keys)
+            self._mget(keys)
         elif draw < 0.65:
             self._write("put", keys[0], self._new_value())
         elif draw < 0.72:
-            self._put_together(keys)
+            self._mput(keys)
         elif draw < 0.78:
             self._write("delete", keys[0], None)
         elif draw < 0.82:
@@ -103,19 +103,19 @@ class RegisterClient:
         number = self._begin(op, key, value=value, expected=expected)
         self._ask(fields, partial(self._written, number))
 
-    def _put_together(self, keys: list[str]) -> None:
+    def _mput(self, keys: list[str]) -> None:
         values = [self._new_value() for _ in keys]
         numbers = [self._begin("put", key, value=value) for key, value in zip(keys, values, strict=True)]
         fields = {"op": "mput", "keys": [key.encode() for key in keys], "values": [value.encode() for value in values]}
-        self._ask(fields, partial(self._answered_together, numbers, self._written))
+        self._ask(fields, partial(self._on_batch_reply, numbers, self._written))
 
-    def _get_together(self, keys: list[str]) -> None:
+    def _mget(self, keys: list[str]) -> None:
         numbers = [self._begin("get", key) for key in keys]
         one = partial(self._got, then=lambda rev: None)
         fields = {"op": "mget", "keys": [key.encode() for key in keys]}
-        self._ask(fields, partial(self._answered_together, numbers, lambda number, reply: one(number, reply=reply)))
+        self._ask(fields, partial(self._on_batch_reply, numbers, lambda number, reply: one(number, reply=reply)))
 
-    def _answered_together(
+    def _on_batch_reply(
         self, numbers: list[int], take: Callable[[int, Fields | None], object], reply: Fields | None
     ) -> None:
         """Split the reply to a batch into one reply per operation."""
@@ -180,7 +180,7 @@ class RegisterClient:
             then(reply)
 
         self._open += 1
-        self._client.ask({**fields, **self._options}, answered, patience=PATIENCE_SECONDS)
+        self._client.ask({**fields, **self._options}, answered, patience=CLIENT_TIMEOUT_SECONDS)
 
     def _new_value(self) -> str:
         self._values += 1

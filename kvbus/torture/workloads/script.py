@@ -17,7 +17,7 @@ Reading: TypeAlias = Generator[Step, "Outcome | None", GetReply | None]
 Writing: TypeAlias = Generator[Step, "Outcome | None", PutReply | None]
 
 
-class Asked(Operation):
+class ScriptOperation(Operation):
     """An operation whose outcome resumes a script."""
 
     __slots__ = ("resume",)
@@ -41,23 +41,23 @@ class Runner:
         self._timeline = timeline
         self._shell = shell
         self._script = script
-        self._go_on(None)
+        self._resume(None)
 
-    def _go_on(self, outcome: Outcome | None) -> None:
+    def _resume(self, outcome: Outcome | None) -> None:
         try:
             wanted = self._script.send(outcome)
         except StopIteration:
             return
         if isinstance(wanted, Operation):
-            cast("Asked", wanted).resume = self._go_on
+            cast("ScriptOperation", wanted).resume = self._resume
             self._shell.submit(wanted)
         elif isinstance(wanted, list):
             self._run_together(wanted)
         elif isinstance(wanted, Generator):
             Runner(self._timeline, self._shell, wanted)
-            self._go_on(None)
+            self._resume(None)
         else:
-            self._timeline.at(self._timeline.now + wanted, lambda: self._go_on(None))
+            self._timeline.at(self._timeline.now + wanted, lambda: self._resume(None))
 
     def _run_together(self, operations: list[Operation]) -> None:
         outcomes: dict[int, Outcome] = {}
@@ -65,8 +65,8 @@ class Runner:
         def settle(index: int, outcome: Outcome) -> None:
             outcomes[index] = outcome
             if len(outcomes) == len(operations):
-                self._go_on(cast("Outcome", [outcomes[each] for each in range(len(operations))]))
+                self._resume(cast("Outcome", [outcomes[each] for each in range(len(operations))]))
 
         for index, operation in enumerate(operations):
-            cast("Asked", operation).resume = partial(settle, index)
+            cast("ScriptOperation", operation).resume = partial(settle, index)
             self._shell.submit(operation)

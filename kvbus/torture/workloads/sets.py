@@ -21,7 +21,7 @@ from random import Random
 from typing import NamedTuple, cast
 
 from kvbus.client.api import requests
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.api.scan import Scan
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -31,20 +31,20 @@ from kvbus.testing.history import Kind
 from kvbus.testing.history import Outcome as Told
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.ledger import Ledger
-from kvbus.torture.workloads.script import Asked, Reading, Script, Writing
+from kvbus.torture.workloads.script import Reading, Script, ScriptOperation, Writing
 
 DEADLINE_MS = 2000
-SET_KEYS, FIRM_KEYS, OWN_KEYS = "set-", "firm-", "own-"
-REPLACED_KEYS = f"{FIRM_KEYS}own-"
+SET_KEYS, STRICT_KEYS, OWN_KEYS = "set-", "firm-", "own-"
+REPLACED_KEYS = f"{STRICT_KEYS}own-"
 _SEPARATOR = b","
 _PAGE_KEYS = 10
-_ERRANDS = (1, 1, 1, 4)
+_BURST_SIZES = (1, 1, 1, 4)
 """The numbers of actions that a client starts at one instant. Each entry is equally likely."""
 _OPERATIONS = 2.4
 """The average number of operations in one burst of actions, including follow-up operations."""
 
 
-class Own(NamedTuple):
+class OwnedKey(NamedTuple):
     """A client's private key, and the context with which to delete it. If ``ctx`` is None, the client reads first."""
 
     key: str
@@ -53,7 +53,7 @@ class Own(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Habits:
+class SetSettings:
     """The settings that all set clients of a run share.
 
     Attributes:
@@ -70,7 +70,7 @@ class Habits:
     doubled: bool = False
 
 
-class Shopper:
+class SetClient:
     """A client of the set workload. Its own random generator and the replies determine its operations."""
 
     def __init__(
@@ -81,7 +81,7 @@ class Shopper:
         timeline: Timeline,
         recorder: Recorder,
         ledger: Ledger,
-        habits: Habits,
+        habits: SetSettings,
     ) -> None:
         """Create a client that sends all requests to ``node``, or routes them itself if ``node`` is None."""
         self._number = number
@@ -92,33 +92,33 @@ class Shopper:
         self._ledger = ledger
         self._habits = habits
         self._firm = {"r": habits.quorum, "w": habits.quorum}
-        self._terms = Terms(DEFAULT_KEYSPACE, DEADLINE_MS, PLAIN)
+        self._terms = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
         self._elements = 0
-        self._own: list[Own] = []
+        self._own: list[OwnedKey] = []
         # The keys that are written without a context, with their current elements.
         self._replaced: list[tuple[str, str | None]] = []
         self._last: dict[str, tuple[bytes, bytes | None]] = {}
 
-    def shop(self, seconds: float, rate: float) -> Script:
+    def work(self, seconds: float, rate: float) -> Script:
         """Issue about ``rate`` operations per second for ``seconds``."""
         rng, end = self._rng, self._timeline.now + seconds
         while True:
             yield rng.expovariate(rate / _OPERATIONS)
             if self._timeline.now >= end:
                 return
-            for _ in range(rng.choice(_ERRANDS)):
-                yield self._errand()
+            for _ in range(rng.choice(_BURST_SIZES)):
+                yield self._random_action()
 
-    def _errand(self) -> Script:
+    def _random_action(self) -> Script:
         rng = self._rng
-        key = rng.choice((SET_KEYS, FIRM_KEYS)) + str(rng.randrange(self._habits.keys))
+        key = rng.choice((SET_KEYS, STRICT_KEYS)) + str(rng.randrange(self._habits.keys))
         draw = rng.random()
         if draw < 0.4:
             return self.read(key)
         if draw < 0.65:
             return self._add(key)
         if draw < 0.75:
-            return self._add_behind(key)
+            return self._add_after_own_write(key)
         if draw < 0.8:
             return self._add_blindly(key)
         if draw < 0.85 and not self._habits.doubled:
@@ -129,7 +129,7 @@ class Shopper:
 
     def read(self, key: str, *, final: bool = False, **demand: int) -> Script:
         """Read all elements of a key. A final read must return every acknowledged element."""
-        yield from self._read(key, demand or self._demand(key, "r"), final=final)
+        yield from self._read(key, demand or self._strict_quorum(key, "r"), final=final)
 
     def scan(self, keys: list[str], **demand: int) -> Script:
         """Read ``keys`` with a scan, and record one final read per key. A key that the scan omits counts as empty."""
@@ -137,18 +137,18 @@ class Shopper:
         pages = Scan(self._terms, b"", True, _PAGE_KEYS, demand)
         met: dict[str, list[bytes]] = {}
         while not pages.finished:
-            told = yield pages.next_page(Asked)
+            told = yield pages.next_page(ScriptOperation)
             if told is None or isinstance(told, ClientError):
                 for number in numbers.values():
                     self._fail(number, told)
                 return
-            met.update((entry.key.decode(), entry.values) for entry in pages.take(cast("Fields", told)))
+            met.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", told)))
         for key, number in numbers.items():
             self._recorder.end(number, self._timeline.now, "ok", found=elements_of(met.get(key, [])))
 
     def _read(self, key: str, demand: dict[str, int], *, final: bool = False) -> Reading:
         number = self._begin("read", key, final=final)
-        found = yield requests.get(Asked, self._terms, key.encode(), demand)
+        found = yield requests.get(ScriptOperation, self._terms, key.encode(), demand)
         if not isinstance(found, GetReply):
             self._fail(number, found)
             return None
@@ -156,19 +156,19 @@ class Shopper:
         self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=found.degraded)
         # A final read with the keyspace's default R may miss data on another replica. A read of all replicas must not.
         if not key.startswith(OWN_KEYS) and (demand or not final):
-            self._ledger.shown(key, found.values, elements, is_final=final)
+            self._ledger.record_read(key, found.values, elements, is_final=final)
         return found
 
     def _add(self, key: str) -> Script:
         """Read the set and write it back with a new element."""
-        found = yield from self._read(key, self._demand(key, "r"))
+        found = yield from self._read(key, self._strict_quorum(key, "r"))
         if found is not None:
             yield from self._add_to(key, found.values, found.ctx)
 
     def _add_blindly(self, key: str) -> Script:
         yield from self._add_to(key, [], b"")
 
-    def _add_behind(self, key: str) -> Script:
+    def _add_after_own_write(self, key: str) -> Script:
         """Extend the client's own last write, using the context of its reply, which covers no concurrent writes."""
         value, ctx = self._last.pop(key, (b"", b""))
         yield from self._add_to(key, [value] if value else [], ctx)
@@ -179,7 +179,7 @@ class Shopper:
         told = yield from self._put(key, element, value, ctx)
         if told is not None:
             self._last[key] = (value, told.ctx)
-            self._ledger.replaced(key, seen)
+            self._ledger.record_replaced(key, seen)
 
     def _put_own(self) -> Script:
         element = self._new_element()
@@ -187,12 +187,12 @@ class Shopper:
         told = yield from self._put(key, element, element.encode(), b"")
         is_alone = self._habits.doubled or self._rng.random() < 0.5
         if is_alone or told is None:
-            self._own.append(Own(key, element, None))
+            self._own.append(OwnedKey(key, element, None))
             return
-        self._own.append(Own(key, element, told.ctx))
+        self._own.append(OwnedKey(key, element, told.ctx))
         yield from self._put(key, stranger := self._new_element(), stranger.encode(), b"")
 
-    def _delete_own(self, own: Own) -> Script:
+    def _delete_own(self, own: OwnedKey) -> Script:
         key, element, ctx = own
         elements: tuple[str, ...] = (element,)
         if ctx is None:
@@ -203,8 +203,8 @@ class Shopper:
                 return
             ctx, elements = found.ctx, elements_of(found.values)
         number = self._begin("remove", key, element=element)
-        told = yield requests.delete(Asked, self._terms, key.encode(), ctx, {})
-        self._take_written(number, told, found=elements)
+        told = yield requests.delete(ScriptOperation, self._terms, key.encode(), ctx, {})
+        self._record_write(number, told, found=elements)
 
     def _replace_own(self) -> Script:
         """Replace or delete an element without a context.
@@ -216,13 +216,13 @@ class Shopper:
         numbers = [] if element is None else [self._begin("add", key, element=element)]
         if last is not None:
             numbers.append(self._begin("remove", key, element=last))
-        demand, name = self._demand(key, "w"), key.encode()
+        demand, name = self._strict_quorum(key, "w"), key.encode()
         if element is None:
-            told = yield requests.delete(Asked, self._terms, name, None, demand)
+            told = yield requests.delete(ScriptOperation, self._terms, name, None, demand)
         else:
-            told = yield requests.put(Asked, self._terms, name, element.encode(), None, demand)
+            told = yield requests.put(ScriptOperation, self._terms, name, element.encode(), None, demand)
         for number in numbers:
-            self._take_written(number, told)
+            self._record_write(number, told)
         if isinstance(told, PutReply):
             self._replaced.append((key, element))
         elif isinstance(told, ClientError) and told.definite:
@@ -230,18 +230,18 @@ class Shopper:
 
     def _put(self, key: str, element: str, value: bytes, ctx: bytes | None) -> Writing:
         number = self._begin("add", key, element=element)
-        told = yield requests.put(Asked, self._terms, key.encode(), value, ctx, self._demand(key, "w"))
-        self._take_written(number, told)
+        told = yield requests.put(ScriptOperation, self._terms, key.encode(), value, ctx, self._strict_quorum(key, "w"))
+        self._record_write(number, told)
         return told if isinstance(told, PutReply) else None
 
-    def _take_written(self, number: int, told: Outcome | None, found: tuple[str, ...] | None = None) -> None:
+    def _record_write(self, number: int, told: Outcome | None, found: tuple[str, ...] | None = None) -> None:
         if isinstance(told, PutReply):
             self._recorder.end(number, self._timeline.now, "ok", degraded=told.degraded, found=found)
         else:
             self._fail(number, told, found=found)
 
-    def _demand(self, key: str, which: str) -> dict[str, int]:
-        return {which: self._firm[which]} if key.startswith(FIRM_KEYS) else {}
+    def _strict_quorum(self, key: str, which: str) -> dict[str, int]:
+        return {which: self._firm[which]} if key.startswith(STRICT_KEYS) else {}
 
     def _new_element(self) -> str:
         self._elements += 1

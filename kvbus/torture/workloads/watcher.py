@@ -6,21 +6,21 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from kvbus.client.api import requests
-from kvbus.client.api.options import client_terms
-from kvbus.client.api.watch import Change, Following, Source, Told, covers, sources
+from kvbus.client.api.options import default_params
+from kvbus.client.api.watch import Change, NodeWatch, Source, WatchState, choose_sources, covers
 from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError
 from kvbus.plugins import token_dots
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
-from kvbus.torture.workloads.script import Asked, Runner, Script
+from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 
 WATCHED_SEEDS = 3
 """A run has a watcher if its seed is a multiple of this number."""
 _PAUSE_SECONDS = 0.2
 _BEAT_SECONDS = 1.0
 _DEADLINE_MS = 2000
-_LAST_WORD_SECONDS = 15.0
+_DRAIN_SECONDS = 15.0
 
 
 class Watcher:
@@ -30,18 +30,18 @@ class Watcher:
         self._prefix = prefix
         self._world = world
         self._mode = mode
-        self._terms = client_terms("default", _DEADLINE_MS)
-        self._told: Told | None = None
+        self._terms = default_params("default", _DEADLINE_MS)
+        self._told: WatchState | None = None
         self._followed: dict[Source, None] = {}
-        self._shunned: list[str] = []
+        self._failed_addresses: list[str] = []
         self._known: dict[bytes, Change] = {}
         self._count = 0
         self._older = ""
-        Runner(world.timeline, world.open_shell(routing="topology"), self._keep())
+        Runner(world.timeline, world.open_shell(routing="topology"), self._maintain_watches())
 
     def verdict(self) -> Verdict:
         """Compare the watcher's view with a scan. Call this after the cluster has recovered and writes have stopped."""
-        self._world.timeline.run(_LAST_WORD_SECONDS)
+        self._world.timeline.run(_DRAIN_SECONDS)
         there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
         known = {key: [*change.values] for key, change in self._known.items() if change.values}
         wrong = [key for key in sorted(there.keys() | known.keys()) if there.get(key) != known.get(key)]
@@ -50,47 +50,49 @@ class Watcher:
             reason = f"{wrong[0]!r} has {there.get(wrong[0])}, but the watcher last saw {known.get(wrong[0])}"
         return Verdict(checker="watched", ok=not (wrong or self._older), reason=reason, judged=self._count)
 
-    def _keep(self) -> Script:
+    def _maintain_watches(self) -> Script:
         """Keep a watch open on some node for every partition."""
         while True:
-            topology = yield requests.about_node(Asked, self._terms, "topology", (), {})
+            topology = yield requests.node_request(ScriptOperation, self._terms, "topology", (), {})
             if isinstance(topology, Mapping):
                 count = len(cast("Sequence[object]", topology["owners"]))
-                self._told = self._told or Told(self._terms, self._prefix, count, self._is_older)
+                self._told = self._told or WatchState(self._terms, self._prefix, count, self._is_older)
                 followed = {partition for source in self._followed for partition in source.partitions}
                 missing = [partition for partition in range(count) if partition not in followed]
-                shunned, self._shunned = self._shunned, []
-                for source in sources(topology, "default", missing, shunned):
+                shunned, self._failed_addresses = self._failed_addresses, []
+                for source in choose_sources(topology, "default", missing, shunned):
                     self._followed[source] = None
                     shell = self._world.open_shell(source.member.name)
                     Runner(self._world.timeline, shell, self._follow(self._told, source))
             yield _PAUSE_SECONDS
 
-    def _follow(self, told: Told, source: Source) -> Script:
+    def _follow(self, told: WatchState, source: Source) -> Script:
         """Receive changes from one node until it fails."""
-        steps = Following(told, source, Asked, lambda: self._world.timeline.now, tells_first=True).steps(_BEAT_SECONDS)
+        steps = NodeWatch(told, source, ScriptOperation, lambda: self._world.timeline.now, tells_first=True).steps(
+            _BEAT_SECONDS
+        )
         try:
             operations = next(steps)
             while True:
-                self._take(told)
+                self._apply_changes(told)
                 outcomes: object = (yield list(operations)) if operations else []
                 operations = steps.send(cast("list[Outcome]", outcomes))
         except ClientError:
-            self._shunned.append(source.address)
+            self._failed_addresses.append(source.address)
             del self._followed[source]
 
-    def _take(self, told: Told) -> None:
-        for change in told.news:
+    def _apply_changes(self, told: WatchState) -> None:
+        for change in told.pending:
             key = cast("bytes", change.key)
             before = self._known.get(key)
             # A deletion has no context once all nodes have garbage-collected its tombstone.
-            if before is not None and (change.values or change.ctx) and self._went_back(before, change):
+            if before is not None and (change.values or change.ctx) and self._is_regression(before, change):
                 self._older = self._older or f"{key!r}: {change.values} arrived after the newer {before.values}"
             self._known[key] = change
             self._count += 1
-        told.news.clear()
+        told.pending.clear()
 
-    def _went_back(self, before: Change, change: Change) -> bool:
+    def _is_regression(self, before: Change, change: Change) -> bool:
         if change.rev is not None:
             return change.rev < (before.rev or 0)
         return change.ctx != before.ctx and self._is_older(change.ctx, before.ctx)

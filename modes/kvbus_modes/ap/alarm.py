@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from math import ceil, inf
 
-LOOK_SECONDS = 0.005
+SWEEP_SECONDS = 0.005
 """The interval to which most wake-up times are rounded up."""
 
 
-def on_grid(instant: float, step: float) -> float:
+def round_up_to(instant: float, step: float) -> float:
     """Round ``instant`` up to a multiple of ``step``. Both are in seconds."""
     return ceil(instant / step) * step
 
@@ -28,7 +28,7 @@ class Alarm:
     def __init__(self) -> None:
         self.at = inf
 
-    def by(self, instant: float) -> None:
+    def wake_by(self, instant: float) -> None:
         """Request a sweep no later than ``instant``."""
         if instant < self.at:
             self.at = instant

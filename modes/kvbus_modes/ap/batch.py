@@ -21,19 +21,19 @@ from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_OPTIONS, RequestColumns
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, NoQuorum
-from kvbus_modes.ap.alarm import LOOK_SECONDS, on_grid
+from kvbus_modes.ap.alarm import SWEEP_SECONDS, round_up_to
 
 LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
 """How long a batch waits for late responses after the reply, to track each link's outstanding requests and latency."""
 _STEP_SHARE = 0.05
 """The precision of a deadline, as a fraction of the timeout. It is never coarser than ``SWEEP_SECONDS``."""
-DAMAGED_THERE = "another node's replica is corrupt or is still being rebuilt"
-FILLING = "this node's data directory is new or restored and is still being rebuilt"
+PEER_UNREADABLE = "another node's replica is corrupt or is still being rebuilt"
+REBUILDING = "this node's data directory is new or restored and is still being rebuilt"
 MOVING = "a replica is still being moved or rebuilt"
 _NO_COLUMNS = RequestColumns("", "", DEFAULT_OPTIONS)
 
 
-class Verdict(Enum):
+class QuorumState(Enum):
     """The state of a batch's quorum."""
 
     MET = "met"
@@ -67,7 +67,7 @@ class Batch:
         self.requirement = requirement
         self.started = now
         seconds = columns.options.deadline_ms * (DEADLINE_SHARE / 1000)
-        self.deadline = on_grid(now + seconds, min(seconds * _STEP_SHARE, LOOK_SECONDS))
+        self.deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, SWEEP_SECONDS))
         self.answered = 0
         self.awaited = 0
         self.lost = 0
@@ -75,10 +75,10 @@ class Batch:
         # The reason why a replica could not be read, or the empty string if there was no such replica.
         self.damage = ""
 
-    def too_few_copies(self) -> ClientError:
+    def too_few_replicas_error(self) -> ClientError:
         """Return the error for a quorum that failed because replicas are corrupt, rebuilding or being moved."""
         intact = (self.answered | self.awaited).bit_count()
-        if self.damage in (FILLING, MOVING):
+        if self.damage in (REBUILDING, MOVING):
             return NoQuorum(
                 f"{self.damage}, and too few other replicas respond; retry shortly or use another node",
                 details={"required": self.requirement.needed, "alive": intact},
@@ -88,15 +88,15 @@ class Batch:
             "Use a smaller quorum, overwrite the key, or restore the node's data"
         )
 
-    def verdict(self, responsive: int) -> Verdict:
+    def quorum_state(self, responsive: int) -> QuorumState:
         """Evaluate the quorum. ``responsive`` is the mask of the nodes that are expected to respond soon."""
         if self.requirement.met_by(self.answered):
-            return Verdict.MET
+            return QuorumState.MET
         if self.requirement.demanded:
-            return Verdict.WAIT if self.requirement.met_by(self.answered | self.awaited) else Verdict.SHORT
-        return Verdict.WAIT if self.awaited & responsive else Verdict.SHORT
+            return QuorumState.WAIT if self.requirement.met_by(self.answered | self.awaited) else QuorumState.SHORT
+        return QuorumState.WAIT if self.awaited & responsive else QuorumState.SHORT
 
-    def take_answer(self, node: NodeIndex) -> bool:
+    def mark_answered(self, node: NodeIndex) -> bool:
         """Move ``node`` from ``awaited`` to ``answered``. Return False if it was not awaited."""
         bit = 1 << node
         if not self.awaited & bit:
@@ -105,7 +105,7 @@ class Batch:
         self.answered |= bit
         return True
 
-    def take_loss(self, node: NodeIndex) -> bool:
+    def mark_lost(self, node: NodeIndex) -> bool:
         """Move ``node`` from ``awaited`` to ``lost``. Return False if it was not awaited."""
         bit = 1 << node
         if not self.awaited & bit:
@@ -114,14 +114,16 @@ class Batch:
         self.lost |= bit
         return True
 
-    def take_losses(self, nodes: Iterable[NodeIndex]) -> int:
+    def mark_all_lost(self, nodes: Iterable[NodeIndex]) -> int:
         """Move each awaited node in ``nodes`` to ``lost``, and return how many were moved."""
-        return sum(map(self.take_loss, dict.fromkeys(nodes)))
+        return sum(map(self.mark_lost, dict.fromkeys(nodes)))
 
     def retire(self, now: float) -> None:
         """Free the operations after the reply. Late responses are still counted for up to ``LINGER_SECONDS``."""
         self.columns = _NO_COLUMNS
-        self.deadline = min(self.deadline, on_grid(now + LINGER_SECONDS - _LINGER_STEP_SECONDS, _LINGER_STEP_SECONDS))
+        self.deadline = min(
+            self.deadline, round_up_to(now + LINGER_SECONDS - _LINGER_STEP_SECONDS, _LINGER_STEP_SECONDS)
+        )
 
     def release(self, links: Links) -> None:
         """Stop waiting, and cancel the outstanding request on the link to each awaited node."""

@@ -38,7 +38,7 @@ _SHORT_ANSWER = Struct("<QQ")
 _FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
 _BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 
-WITH_LIFE = b"life"
+WITH_TTL = b"life"
 """The marker in ``values`` with which a ``get`` requests the remaining TTLs."""
 
 Found: TypeAlias = tuple[int, list[bytes]]
@@ -47,7 +47,7 @@ Found: TypeAlias = tuple[int, list[bytes]]
 Answer: TypeAlias = Found | ClientError
 
 
-class Asked(NamedTuple):
+class GroupRequest(NamedTuple):
     """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
 
     ``kind`` is ``get``, ``put``, ``incr`` or ``scan``. A put whose value is None is a delete.
@@ -75,17 +75,17 @@ class Asked(NamedTuple):
         return dumps({"_": [*self[:6], deadline_ms, relays, self.ttl_ms]})
 
 
-class Moved(NamedTuple):
+class NotLeader(NamedTuple):
     """The response of a node that does not lead the group. ``leader`` is the leader's short id, if it is known.
 
     ``is_hopeless`` means that the node has been without a leader for so long that the operations should not wait.
     """
 
     leader: int | None
-    is_hopeless: bool
+    is_leaderless: bool
 
 
-def read_forward(payload: bytes) -> Asked:
+def read_forward(payload: bytes) -> GroupRequest:
     """Decode a FORWARD's payload.
 
     Raises:
@@ -94,16 +94,16 @@ def read_forward(payload: bytes) -> Asked:
     items = _decoded(payload)
     if [*map(type, items)] != _FORWARD_TYPES:
         raise PeerProtocolError("a FORWARD must have a kind, numbers, three columns and a flag")
-    asked = Asked._make(items)
+    asked = GroupRequest._make(items)
     is_sound = {*map(type, asked.keys)} == _BYTES and {*map(type, [*asked.values, *asked.expected])} <= _OPTIONAL_BYTES
     if not is_sound or not len(asked.keys) == len(asked.values) == len(asked.expected):
         raise PeerProtocolError("a FORWARD must have three columns of equal length")
     return asked
 
 
-def pack_answer(answers: Sequence[Answer] | Moved, term: int, flags: int) -> tuple[int, bytes]:
+def pack_answer(answers: Sequence[Answer] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
     """Return the flags and payload of the response to a FORWARD with ``flags``. ``term`` is the leader's term."""
-    if isinstance(answers, Moved):
+    if isinstance(answers, NotLeader):
         return 0, dumps({"_": [*answers]})
     first = answers[0]
     if flags & SHORT and isinstance(first, tuple) and not first[1] and answers.count(first) == len(answers):
@@ -112,7 +112,7 @@ def pack_answer(answers: Sequence[Answer] | Moved, term: int, flags: int) -> tup
     return 0, dumps({"_": [given, term]})
 
 
-def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | Moved:
+def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | NotLeader:
     """Decode the response to a FORWARD of ``count`` operations into one result each and the leader's term.
 
     Raises:
@@ -126,7 +126,7 @@ def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], i
     if len(items) == 2:
         first, second = items
         if type(second) is bool and (first is None or type(first) is int):
-            return Moved(first, second)
+            return NotLeader(first, second)
         if type(second) is int and type(first) is list and len(cast("list[object]", first)) == count:
             return [_answer(item) for item in cast("list[object]", first)], second
     raise PeerProtocolError(f"a FORWARD_ANSWER does not answer {count} operations")

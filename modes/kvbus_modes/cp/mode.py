@@ -21,16 +21,16 @@ from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError
 from kvbus.ports.mode import Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import Outcome
 from kvbus_modes.cp.raft.replicas import Replicas
-from kvbus_modes.cp.rebalancing.frames import read_ask
-from kvbus_modes.cp.requests.calls import MODE, Calls, parts
+from kvbus_modes.cp.rebalancing.frames import read_transfer_request
+from kvbus_modes.cp.requests.calls import MODE, Calls, split_operations
 from kvbus_modes.cp.requests.dispatch import Requests
-from kvbus_modes.cp.requests.leader_reads import read_here
+from kvbus_modes.cp.requests.leader_reads import read_local
 from kvbus_modes.cp.requests.local_reads import LocalReads
 from kvbus_modes.cp.requests.pending import Reply, Request
-from kvbus_modes.cp.requests.put_batching import Gathering
+from kvbus_modes.cp.requests.put_batching import PutBatcher
 from kvbus_modes.cp.requests.scans import Scans
 
 OPERATIONS: Mapping[str, frozenset[str]] = {
@@ -44,10 +44,10 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
 }
 _TOKEN = "rev"
 _TIME_JOB = "raft"
-_OF_GROUPS = (frames.RAFT, frames.BEATS, frames.BEAT_ANSWERS)
+_RAFT_FRAME_KINDS = (frames.RAFT, frames.BEATS, frames.BEAT_ANSWERS)
 _BATCH_BITS = 38
 _RETRY_AFTER_MS = 20
-_HAND_OVER_SECONDS = 2.0
+_LEADER_TRANSFER_SECONDS = 2.0
 _UNSENT_SECONDS = 2.0
 _SWEEP_SECONDS = 0.05
 
@@ -64,9 +64,9 @@ class CpMode(Mode):
         self._calls = Calls(context.me, topology, context.metrics)
         self._replicas = Replicas(context, self._committed, self._applied)
         self._requests = Requests(links, topology, self._replicas, self._new_batch)
-        self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._pass_on)
-        self._scans = Scans(topology.raft_group_of, self._ask, self._read_own, self._end_scan)
-        self._gathering = Gathering()
+        self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._dispatch)
+        self._scans = Scans(topology.raft_group_of, self._send_to_leader, self._read_stale, self._complete_scan)
+        self._put_batcher = PutBatcher()
         self._output = Output()
         self._forwards = ForwardFilter(_BATCH_BITS)
         # Responses to peers whose link is down, each with the time at which it expires.
@@ -88,36 +88,36 @@ class CpMode(Mode):
             self._replicas.begin(now, output)
             self._sweep_at = now
         elif tick.is_renewed:
-            for number in self._replicas.moving.follow(now, output):
-                self._requests.moved(number, now, output, out)
-        self._replicas.take(tick, output, out)
+            for number in self._replicas.moves.apply_topology(now, output):
+                self._requests.replica_moved(number, now, output, out)
+        self._replicas.process_tick(tick, output, out)
         if tick.links:
-            self._follow_links(tick, out)
+            self._handle_link_changes(tick, out)
         if tick.links or tick.is_renewed or tick.append_failed:
             self._reads.sweep(now, out, everything=True)
         for peer, frame in tick.frames:
             try:
-                self._take_frame(peer, frame, now, out)
+                self._handle_frame(peer, frame, now, out)
             except PeerProtocolError as error:
                 out.trace("peer_protocol_error", peer=peer, reason=str(error))
                 self._context.metrics.peer_protocol_errors_total += 1
         for columns in tick.requests:
             self._start(columns, now, out)
-        if self._gathering.due_at < inf:
-            self._begin_gathered(now, out)
+        if self._put_batcher.due_at < inf:
+            self._dispatch_batched_puts(now, out)
         for scan in tick.scans:
             self._start_scan(scan, now, out)
         if tick.is_stopping and (self._stop_by is None or now >= self._sweep_at):
-            self._hand_over(now)
+            self._transfer_all_leaderships(now)
         if now >= self._sweep_at:
             self._sweep_at = now + _SWEEP_SECONDS
             self._reads.sweep(now, out)
             self._requests.sweep(now, output, out)
         self._finish(now, out)
-        if self._gathering.due_at < inf and self._begin_gathered(now, out):
+        if self._put_batcher.due_at < inf and self._dispatch_batched_puts(now, out):
             self._finish(now, out)
-        out.wake(min(self._replicas.look_at, self._replicas.chores_at, self._gathering.due_at))
-        if self._requests.open or self._calls.pending or tick.is_stopping:
+        out.wake(min(self._replicas.poll_at, self._replicas.background_at, self._put_batcher.due_at))
+        if self._requests.in_flight or self._calls.pending or tick.is_stopping:
             out.wake(self._sweep_at)
 
     def jobs(self) -> Mapping[str, float]:
@@ -130,7 +130,7 @@ class CpMode(Mode):
         While the node shuts down, the count includes the groups that it still leads and the requests forwarded by
         peers.
         """
-        return self._calls.pending + (self._leading + len(self._requests.open) if self._stop_by is not None else 0)
+        return self._calls.pending + (self._leading + len(self._requests.in_flight) if self._stop_by is not None else 0)
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition whose leader this node knows."""
@@ -166,15 +166,15 @@ class CpMode(Mode):
 
     def has_copied(self, partition: int) -> bool:
         """Return whether this node has copied a partition that it is about to own."""
-        return self._replicas.moving.has_copied(partition)
+        return self._replicas.moves.has_copied(partition)
 
     def has_taken(self, partition: int) -> bool:
         """Return whether this node has received all data from a partition's previous owner."""
-        return self._replicas.moving.has_taken(partition)
+        return self._replicas.moves.has_taken(partition)
 
     def holds_nothing(self) -> bool:
         """Return whether this node has handed all its data over to the current owners."""
-        return self._replicas.moving.holds_nothing()
+        return self._replicas.moves.holds_nothing()
 
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name."""
@@ -193,10 +193,10 @@ class CpMode(Mode):
         """This node's replicas, by group number."""
         return self._replicas.groups
 
-    def _follow_links(self, tick: Tick, out: Effects) -> None:
+    def _handle_link_changes(self, tick: Tick, out: Effects) -> None:
         if lost := [peer for peer, is_up in tick.links if not is_up]:
             # The peers may reconnect with a different version of kvbus.
-            self._reads.able &= ~mask_of(lost)
+            self._reads.capable_peers &= ~mask_of(lost)
             self._requests.links_lost(lost, tick.now, self._output, out)
         self._send_unsent(tick.now, out)
 
@@ -218,57 +218,57 @@ class CpMode(Mode):
             lost, output.lost_reads = cast("list[Request]", output.lost_reads), []
             for request in reads:
                 requests.read(request, now, output, out)
-            requests.lost_reads(lost, now, output, out)
+            requests.retry_reads(lost, now, output, out)
 
-    def _take_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
+    def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         head = unpack_head(frame)
-        if head.kind in _OF_GROUPS:
-            self._reads.able |= (head.flags & frames.KNOWS_READ_INDEX) << peer
-            self._replicas.heard(peer, head, frame, now, self._output)
+        if head.kind in _RAFT_FRAME_KINDS:
+            self._reads.capable_peers |= (head.flags & frames.KNOWS_READ_INDEX) << peer
+            self._replicas.handle_frame(peer, head, frame, now, self._output)
         elif head.kind == frames.READ_INDEX:
             self._reads.serve(peer, head.batch, frame[HEAD_BYTES:], out)
         elif head.kind == frames.READ_INDEX_ANSWER:
-            self._reads.answered(peer, head, frame[HEAD_BYTES:], now, out)
+            self._reads.handle_response(peer, head, frame[HEAD_BYTES:], now, out)
         elif head.kind in (frames.FORWARD, frames.INCREMENT):
             self._serve_forward(peer, head, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif head.kind == frames.FORWARD_ANSWER:
-            self._requests.answered(peer, head, frame[HEAD_BYTES:], now, self._output, out)
+            self._requests.handle_response(peer, head, frame[HEAD_BYTES:], now, self._output, out)
         elif head.kind == frames.SNAPSHOT and head.epoch < self._context.topology.epoch:
             # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
             return
         elif head.kind == frames.SNAPSHOT:
-            self._replicas.snapshots.take(peer, head.space, frame[HEAD_BYTES:], self._output, out)
+            self._replicas.snapshots.handle_part(peer, head.space, frame[HEAD_BYTES:], self._output, out)
         elif head.kind == frames.SNAPSHOT_ANSWER:
-            self._replicas.snapshots.answered(peer, head.space, frame[HEAD_BYTES:], now, out)
+            self._replicas.snapshots.handle_ack(peer, head.space, frame[HEAD_BYTES:], now, out)
         elif head.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
-            self._replicas.corrupt.take(peer, head, now, out)
+            self._replicas.corrupt.handle_frame(peer, head, now, out)
         elif head.kind == frames.CARRY:
-            asked, give_way = read_ask(frame[HEAD_BYTES:]), partial(self._give_way, now)
-            self._replicas.moving.giving.answer(peer, head.space, asked, give_way, now, out)
+            asked, give_way = read_transfer_request(frame[HEAD_BYTES:]), partial(self._transfer_leadership, now)
+            self._replicas.moves.source.handle_request(peer, head.space, asked, give_way, now, out)
         elif head.kind == frames.CARRIED:
-            self._replicas.moving.taking.take(peer, head.space, frame[HEAD_BYTES:], now, out)
-            self._replicas.chores_at = min(self._replicas.chores_at, self._replicas.moving.taking.due_at())
+            self._replicas.moves.target.handle_response(peer, head.space, frame[HEAD_BYTES:], now, out)
+            self._replicas.background_at = min(self._replicas.background_at, self._replicas.moves.target.due_at())
         else:
             raise PeerProtocolError(f"unknown CP frame kind {head.kind:#x}")
 
-    def _serve_forward(self, peer: NodeIndex, head: Head, asked: Asked, now: float, out: Effects) -> None:
+    def _serve_forward(self, peer: NodeIndex, head: Head, asked: GroupRequest, now: float, out: Effects) -> None:
         if not self._forwards.accept(peer, head.batch):
             return
         if asked.group not in self._replicas.groups:
             # The replica has moved, and the sender will soon learn the new topology.
-            self._answer_peer(peer, head, Moved(None, False), 0, now, out)
+            self._respond_to_peer(peer, head, NotLeader(None, False), 0, now, out)
             return
-        reply = partial(self._answer_peer, peer, head)
+        reply = partial(self._respond_to_peer, peer, head)
         self._requests.begin(asked, reply, now, self._output, out, from_peer=True)
 
-    def _give_way(self, now: float, number: int) -> None:
-        self._replicas.leaderships.give_way(number, now, self._output)
+    def _transfer_leadership(self, now: float, number: int) -> None:
+        self._replicas.leader_transfer.transfer_away(number, now, self._output)
 
-    def _answer_peer(
+    def _respond_to_peer(
         self,
         peer: NodeIndex,
         forward: Head,
-        answers: Sequence[Answer] | Moved,
+        answers: Sequence[Answer] | NotLeader,
         term: int,
         now: float,
         out: Effects,
@@ -303,59 +303,61 @@ class CpMode(Mode):
         if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
             self._reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
         elif columns.kind == "put":
-            self._gathering.add(columns, now)
+            self._put_batcher.add(columns, now)
         else:
-            self._pass_on(columns, now, now, out)
+            self._dispatch(columns, now, now, out)
 
-    def _begin_gathered(self, now: float, out: Effects) -> bool:
+    def _dispatch_batched_puts(self, now: float, out: Effects) -> bool:
         """Dispatch the batched puts if they are due, and return whether any were dispatched."""
-        found = self._gathering.take(self._calls.putting, now)
+        found = self._put_batcher.pop_due(self._calls.puts_in_flight, now)
         for columns in found:
-            self._calls.putting += len(columns.keys)
-            self._pass_on(columns, self._gathering.since, now, out)
+            self._calls.puts_in_flight += len(columns.keys)
+            self._dispatch(columns, self._put_batcher.since, now, out)
         return bool(found)
 
-    def _pass_on(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
+    def _dispatch(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
         """Dispatch operations that arrived at ``begun`` to their leaders.
 
         Stale reads are served locally if possible.
         """
         locator, group_of = self._locators[columns.keyspace], self._context.topology.raft_group_of
-        for part, asked in parts(columns, locator, group_of, self._context.limits):
+        for part, asked in split_operations(columns, locator, group_of, self._context.limits):
             reply = partial(self._calls.answer, part, asked.group, begun)
-            answers = self._read_own(asked, now, out) if columns.options.stale else None
+            answers = self._read_stale(asked, now, out) if columns.options.stale else None
             if answers is None:
                 self._requests.begin(asked, reply, now, self._output, out, from_peer=False, waited=now - begun)
             else:
                 reply(answers, 0, now, out)
 
-    def _read_own(self, asked: Asked, now: float, out: Effects) -> list[Answer] | None:
+    def _read_stale(self, asked: GroupRequest, now: float, out: Effects) -> list[Answer] | None:
         """Serve a stale read from the local replica. Return None if that replica is not a voter or is unreadable."""
         group = self._replicas.serving(asked.group)
         if group is None or not self._replicas.is_voter(asked.group):
             return None
         self._replicas.apply(group, now, self._output, out)
-        answers, _ = read_here(self._context.engine, asked, self._replicas.wall_ms)
+        answers, _ = read_local(self._context.engine, asked, self._replicas.wall_ms)
         if isinstance(answers[0], Corrupt):
             self._replicas.corrupt.suspect(asked.group)
             return None
         return answers
 
-    def _ask(self, asked: Asked, reply: Reply, now: float, out: Effects) -> None:
+    def _send_to_leader(self, asked: GroupRequest, reply: Reply, now: float, out: Effects) -> None:
         self._requests.begin(asked, reply, now, self._output, out, from_peer=False)
 
     def _start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         self._calls.pending += 1
         if self._calls.pending > self._context.limits.pending_ops:
             self._context.metrics.shed_total += 1
-            self._end_scan(scan, _overloaded(), now, now, out)
+            self._complete_scan(scan, _overloaded(), now, now, out)
             return
         try:
             self._scans.start(scan, self._keyspaces[scan.keyspace], now, out)
         except ClientError as error:
-            self._end_scan(scan, error, now, now, out)
+            self._complete_scan(scan, error, now, now, out)
 
-    def _end_scan(self, scan: ScanRequest, error: ClientError | None, begun: float, now: float, out: Effects) -> None:
+    def _complete_scan(
+        self, scan: ScanRequest, error: ClientError | None, begun: float, now: float, out: Effects
+    ) -> None:
         self._calls.pending -= 1
         self._context.metrics.requests("scan", MODE, error.code if error else "ok").observe(now - begun)
         if error is None:
@@ -369,10 +371,10 @@ class CpMode(Mode):
     def _applied(self, group: Group, first: int, outcomes: Sequence[list[Outcome]], now: float, out: Effects) -> None:
         self._requests.applied(group, first, outcomes, now, out)
 
-    def _hand_over(self, now: float) -> None:
+    def _transfer_all_leaderships(self, now: float) -> None:
         if self._stop_by is None:
-            self._stop_by = now + _HAND_OVER_SECONDS
-        self._leading = self._replicas.leaderships.hand_over_all(now, self._output) if now < self._stop_by else 0
+            self._stop_by = now + _LEADER_TRANSFER_SECONDS
+        self._leading = self._replicas.leader_transfer.transfer_all(now, self._output) if now < self._stop_by else 0
 
     def _new_batch(self) -> BatchId:
         self._next_batch += 1

@@ -25,8 +25,8 @@ from kvbus_storage.disk_space import has_space, is_lack_of_space
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.log.format import (
     HEADER_BYTES,
+    RAFT_KINDS,
     RECORD_HEAD_BYTES,
-    VOTES,
     Kind,
     SegmentHeader,
     encode_record_head,
@@ -36,7 +36,7 @@ from kvbus_storage.log.recovery import LogTail
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES, begin_segment
 from kvbus_storage.options import EngineOptions
 
-_WRITTEN_AHEAD_BYTES = 64 << 10
+_EARLY_WRITEBACK_BYTES = 64 << 10
 """The smallest commit for which it pays to start writeback before the fsync."""
 
 
@@ -118,16 +118,16 @@ class CommitLog(EngineState):
             OSError: A write or an fsync failed. This is fatal.
         """
         if not self.running:
-            self.refuse()
+            self.raise_not_running()
         size_bytes, votes = 0, False
         if self._payloads:
-            votes = self._options.sync != "batch" and not VOTES.isdisjoint(self._kinds)
+            votes = self._options.sync != "batch" and not RAFT_KINDS.isdisjoint(self._kinds)
             size_bytes = self._write_queued()
         else:
-            self.look_for_space(self._has_space)
+            self.probe_free_space(self._has_space)
         is_due = votes or self.is_sync_due()
         if meanwhile is not None:
-            if is_due and size_bytes >= _WRITTEN_AHEAD_BYTES and self._file is not None:
+            if is_due and size_bytes >= _EARLY_WRITEBACK_BYTES and self._file is not None:
                 with self.stopping_on_error():
                     self._file.begin_sync()
             meanwhile(size_bytes)
@@ -141,9 +141,9 @@ class CommitLog(EngineState):
         try:
             self.append(self._kinds, self._payloads)
         except OSError as error:
-            self.survive(error)
-            self._take_back(is_too_large=error.errno == EFBIG)
-            raise self.refusal() from error
+            self.handle_write_error(error)
+            self._roll_back(is_too_large=error.errno == EFBIG)
+            raise self.read_only_error() from error
         if not before:
             self._opened_at = self._clock()
         self._commits += 1
@@ -169,9 +169,9 @@ class CommitLog(EngineState):
         self._end = offset
         self.last_lsn = Lsn(lsn)
 
-    def _take_back(self, *, is_too_large: bool) -> None:
+    def _roll_back(self, *, is_too_large: bool) -> None:
         """Roll back the queued batches, and truncate any partial write after the last valid record."""
-        self._cut_back()
+        self._truncate()
         for undo in reversed(self._undos):
             undo()
         self._failed_batches += len(self._payloads)
@@ -180,9 +180,9 @@ class CommitLog(EngineState):
         if is_too_large and self.has_records:
             # This segment has reached the file size limit. Mark it as full, so that writes move to a new one.
             self._carried_bytes = -self._options.segment_bytes
-        self._give_up_spare()
+        self._discard_spare()
 
-    def _cut_back(self) -> None:
+    def _truncate(self) -> None:
         if self._file is not None:
             with self.stopping_on_error():
                 self._file.cut_back(self._end)
@@ -242,7 +242,7 @@ class CommitLog(EngineState):
         """
         self._first_lsn, self._carried_bytes = lsn, -size_bytes
 
-    def carry(self) -> None:
+    def commit_carried_over(self) -> None:
         """Commit and fsync records that were carried over from older segments.
 
         They do not count towards the open segment's limits.
@@ -256,7 +256,7 @@ class CommitLog(EngineState):
         self._carried_bytes += self.segment_bytes - before
         self._first_lsn = Lsn(self._first_lsn + self.last_lsn - before_lsn)
 
-    def turn(self) -> tuple[int, int]:
+    def rotate(self) -> tuple[int, int]:
         """Close the open segment, open the next one, and return the closed segment's number and end offset.
 
         The queue must be empty. The closed segment gets no SEAL record, because the next segment's header records where
@@ -286,8 +286,8 @@ class CommitLog(EngineState):
         try:
             self._begin_segment()
         except OSError as error:
-            self.survive(error)
-            self._give_up_spare()
+            self.handle_write_error(error)
+            self._discard_spare()
             return False
         return True
 
@@ -323,7 +323,7 @@ class CommitLog(EngineState):
             if not is_lack_of_space(error):
                 self.stop(error)
                 raise
-            self._cut_back()
+            self._truncate()
         self._sync_to_end()
         self.release()
 
@@ -339,7 +339,7 @@ class CommitLog(EngineState):
             self._file = None
             self._closed_sizes[self.segment] = self._end
 
-    def forget(self, base: int) -> None:
+    def forget_segments_before(self, base: int) -> None:
         """Stop tracking the segments before ``base``."""
         self._closed_sizes = {segment: size for segment, size in self._closed_sizes.items() if segment >= base}
 
@@ -351,14 +351,14 @@ class CommitLog(EngineState):
         """
         return self.segment + 1 if self.makes_spares and not self._has_spare and not self._full else None
 
-    def take_spare(self, segment: int) -> None:
+    def adopt_spare(self, segment: int) -> None:
         """Adopt the spare file that was prepared for ``segment``, unless that segment has already been started."""
         if self._full:
-            self._give_up_spare()
+            self._discard_spare()
         else:
             self._has_spare = segment > self.segment
 
-    def _give_up_spare(self) -> None:
+    def _discard_spare(self) -> None:
         """Try to delete the unused files of the next segment, ignoring errors."""
         self._has_spare = False
         for name in (segment_name(self.segment + 1), BLANK_NAME):
@@ -395,4 +395,4 @@ class CommitLog(EngineState):
             finally:
                 self.running = False
                 self.release()
-                self._give_up_spare()
+                self._discard_spare()

@@ -50,7 +50,7 @@ class Kind(IntEnum):
 _SECTOR_BYTES = 512
 """The smallest unit that a disk writes atomically."""
 
-VOTES = frozenset((Kind.RAFT_ENTRY, Kind.RAFT_STATE))
+RAFT_KINDS = frozenset((Kind.RAFT_ENTRY, Kind.RAFT_STATE))
 """The record types that other Raft members rely on. They are fsynced regardless of the durability setting."""
 
 
@@ -158,7 +158,7 @@ def find_proof_of_sync(tail: bytes, segment: int, offset: int) -> LogRecord | No
     return None
 
 
-def may_hold_votes(tail: bytes, offset: int, last_lsn: int) -> bool:
+def may_hold_raft_records(tail: bytes, offset: int, last_lsn: int) -> bool:
     """Return whether a discarded log tail may have contained durable Raft entries or hard state.
 
     The tail starts at ``offset`` in its segment and follows ``last_lsn``. Data records are skipped using the lengths in
@@ -174,7 +174,7 @@ def may_hold_votes(tail: bytes, offset: int, last_lsn: int) -> bool:
         size = RECORD_HEAD_BYTES + length
         if _is_torn(tail, at, offset, size):
             return False
-        if kind in VOTES:
+        if kind in RAFT_KINDS:
             return True
         at += size
     return False

@@ -46,7 +46,7 @@ def read_records(file: ReadFile, segment: int, end: int) -> Iterator[LogRecord]:
         offset = record.end
 
 
-def read_records_back(
+def read_records_reversed(
     file: ReadFile, segment: int, end: int, give_way: Callable[[], object] = keep_on
 ) -> Iterator[LogRecord]:
     """Yield the records before offset ``end``, newest first, stopping at the first invalid record.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from kvbus.core.types import Lsn
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk
-from kvbus_storage.format_error import FIX, FormatError, VersionError
+from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
 from kvbus_storage.log.format import (
     BASE_NAME,
     HEADER_BYTES,
@@ -22,7 +22,7 @@ from kvbus_storage.log.format import (
     decode_base,
     decode_header,
     find_proof_of_sync,
-    may_hold_votes,
+    may_hold_raft_records,
     segment_name,
     segment_number,
 )
@@ -39,7 +39,7 @@ Raises:
     FormatError: The payload does not match the record type.
 """
 
-_FIX = f"this version cannot repair a damaged log and leaves it as it is. {FIX}"
+_FIX = f"this version cannot repair a damaged log and leaves it as it is. {RECOVERY_ADVICE}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +92,7 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         disk.remove(segment_name(segments.pop()))
         headers.pop()
     if not segments and base > 1:
-        raise _damage(base, 0, "the segment that the manifest or log-base names is missing")
+        raise _corruption_error(base, 0, "the segment that the manifest or log-base names is missing")
     end, last_lsn, torn = 0, 0, b""
     sizes: dict[int, int] = {}
     for index, segment in enumerate(segments):
@@ -100,7 +100,7 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         following = headers[index + 1] if index + 1 < len(segments) else None
         known_end = following.previous_end if following is not None else None
         if index + 1 < len(segments) and known_end is None:
-            raise _damage(segments[index + 1], 0, "the segment's header fails its check")
+            raise _corruption_error(segments[index + 1], 0, "the segment's header fails its check")
         end, last_lsn, torn = _replay_segment(disk, segment, known_end, header.last_lsn, sink)
         sizes[segment] = end
     if segments:
@@ -113,7 +113,7 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         end=end,
         last_lsn=Lsn(last_lsn),
         segment_sizes=sizes,
-        lost_votes=may_hold_votes(torn, end, last_lsn),
+        lost_votes=may_hold_raft_records(torn, end, last_lsn),
     )
 
 
@@ -131,7 +131,7 @@ def read_base(disk: Disk) -> int:
     except FormatError as error:
         raise CorruptionError(f"the log base is {error}; {_FIX}", BASE_NAME, 0) from error
     except VersionError as error:
-        raise _too_new(BASE_NAME, error) from error
+        raise _version_error(BASE_NAME, error) from error
 
 
 def _list_segments(disk: Disk, base: int) -> list[int]:
@@ -145,7 +145,7 @@ def _list_segments(disk: Disk, base: int) -> list[int]:
     segments = [number for number in numbers if number >= base]
     for expected, number in enumerate(segments, start=base):
         if number != expected:
-            raise _damage(expected, 0, "the segment is missing")
+            raise _corruption_error(expected, 0, "the segment is missing")
     return segments
 
 
@@ -155,7 +155,7 @@ def _read_header(disk: Disk, segment: int) -> SegmentHeader | None:
     except FormatError:
         return None
     except VersionError as error:
-        raise _too_new(segment_name(segment), error) from error
+        raise _version_error(segment_name(segment), error) from error
 
 
 def _was_being_created(disk: Disk, segment: int) -> bool:
@@ -168,12 +168,14 @@ def _was_being_created(disk: Disk, segment: int) -> bool:
 
 def _checked_header(header: SegmentHeader | None, segment: int, base: int, end: int, last_lsn: int) -> SegmentHeader:
     if header is None:
-        raise _damage(segment, 0, "the segment's header fails its check")
+        raise _corruption_error(segment, 0, "the segment's header fails its check")
     if header.segment != segment:
-        raise _damage(segment, 0, f"the header belongs to segment {header.segment}")
+        raise _corruption_error(segment, 0, f"the header belongs to segment {header.segment}")
     is_rewritten_base = segment == base > 1
     if not is_rewritten_base and (header.previous_end, header.last_lsn) != (end, last_lsn):
-        raise _damage(segment, 0, f"the header continues LSN {header.last_lsn}, the log before it ends at {last_lsn}")
+        raise _corruption_error(
+            segment, 0, f"the header continues LSN {header.last_lsn}, the log before it ends at {last_lsn}"
+        )
     return header
 
 
@@ -188,7 +190,7 @@ def _replay_segment(
             _replay_record(segment, record, last_lsn, sink)
             end, last_lsn = record.end, record.lsn
         if known_end is not None and end != known_end:
-            raise _damage(segment, end, "the record fails its check in a finished segment")
+            raise _corruption_error(segment, end, "the record fails its check in a finished segment")
         torn = b""
         if known_end is None and not is_zero(file, end):
             torn = file.read(end, file.size - end)
@@ -202,19 +204,19 @@ def _replay_record(segment: int, record: LogRecord, last_lsn: int, sink: Sink) -
     if record.kind == Kind.SEAL:
         return
     if record.kind not in _KINDS:
-        raise _too_new(segment_name(segment), f"has a record of kind {record.kind} at byte {record.offset}")
+        raise _version_error(segment_name(segment), f"has a record of kind {record.kind} at byte {record.offset}")
     if record.lsn != last_lsn + 1:
-        raise _damage(segment, record.offset, f"LSN {record.lsn} follows {last_lsn}")
+        raise _corruption_error(segment, record.offset, f"LSN {record.lsn} follows {last_lsn}")
     try:
         sink(record, segment)
     except FormatError as error:
-        raise _damage(segment, record.offset, str(error)) from error
+        raise _corruption_error(segment, record.offset, str(error)) from error
 
 
 def _check_tail(tail: bytes, segment: int, end: int) -> None:
     proof = find_proof_of_sync(tail, segment, end)
     if proof is not None:
-        raise _damage(
+        raise _corruption_error(
             segment, end, f"the record fails its check, and the one at byte {proof.offset} says it was durable"
         )
     logger.warning(
@@ -225,9 +227,9 @@ def _check_tail(tail: bytes, segment: int, end: int) -> None:
     )
 
 
-def _damage(segment: int, offset: int, what: str) -> CorruptionError:
+def _corruption_error(segment: int, offset: int, what: str) -> CorruptionError:
     return CorruptionError(what, segment_name(segment), offset)
 
 
-def _too_new(path: str, what: object) -> ConfigError:
+def _version_error(path: str, what: object) -> ConfigError:
     return ConfigError(f"{path} {what}: a newer kvbus wrote it; start that version")

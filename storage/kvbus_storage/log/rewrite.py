@@ -65,7 +65,7 @@ def rewrite_log(
         return log.tail
     for segment in range(tail.segment - tail.segment_count + 1, first):
         disk.remove(segment_name(segment))
-    log.forget(first)
+    log.forget_segments_before(first)
     logger.info("rewrote the log: %d bytes became %d", tail.log_bytes, log.tail.log_bytes)
     return log.tail
 

@@ -13,11 +13,11 @@ from kvbus.ports.disk import Disk
 from kvbus_storage.disk_space import is_lack_of_space
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.lsm.levels import Levels
-from kvbus_storage.lsm.manifest import Manifest, apply_all, make_only, read_manifest, write_manifest
-from kvbus_storage.lsm.manifest_format import AddedTable, Edit, manifest_name
+from kvbus_storage.lsm.manifest import Manifest, apply_all, make_current, read_manifest, write_manifest
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number
-from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_damage
+from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_placeholder
 
 logger = logging.getLogger(__name__)
 
@@ -32,12 +32,12 @@ class Catalog:
     Raft group to the index of the last entry whose writes are in the tables.
     """
 
-    def __init__(self, disk: Disk, cache: BlockCache, manifest: int, whole: Edit) -> None:
+    def __init__(self, disk: Disk, cache: BlockCache, manifest: int, whole: VersionEdit) -> None:
         self._disk = disk
         self._cache = cache
         self._number = manifest
         self._manifest: Manifest | None = None
-        self._most_bytes = _MANIFEST_BYTES
+        self._roll_at_bytes = _MANIFEST_BYTES
         assert whole.base is not None
         assert whole.flushed_lsn is not None
         self.base = whole.base
@@ -46,8 +46,8 @@ class Catalog:
         # Files that are no longer live and have no readers. Recovery deletes any that remain after a restart.
         self.obsolete_files: list[str] = []
         # The numbers of tables that are no longer live but still have readers.
-        self._read_still: dict[int, None] = {}
-        tables = [(each.level, each.run, open_table_or_damage(disk, each.meta, cache)) for each in whole.added]
+        self._pinned_tables: dict[int, None] = {}
+        tables = [(each.level, each.run, open_table_or_placeholder(disk, each.meta, cache)) for each in whole.added]
         self.levels = Levels().changed(tables, (), whole.guards)
         self.hide(whole.hidden)
         numbers = [table.number for _, _, table in tables] + [run.number for run in self.levels.runs]
@@ -77,7 +77,7 @@ class Catalog:
         if self._manifest is None:
             self._roll()
 
-    def install(self, edit: Edit) -> None:
+    def install(self, edit: VersionEdit) -> None:
         """Apply a version edit: open its new tables, append it to the manifest and retire the tables that it removes.
 
         Raises:
@@ -97,14 +97,14 @@ class Catalog:
             self.base, self.flushed_lsn = edit.base, edit.flushed_lsn
         for number in edit.removed:
             # A reader may have to reopen the file, so it is deleted only after its last reader has finished.
-            self._read_still[number] = None
-            finalize(tables[number].file, self._is_read_no_more, number).atexit = False
+            self._pinned_tables[number] = None
+            finalize(tables[number].file, self._on_table_released, number).atexit = False
 
     def hide(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> None:
         """Apply ``(table number, start, end)`` range deletions in memory. The log or a later edit persists them."""
         self.levels = self.levels.without(hidden)
 
-    def take_number(self) -> int:
+    def allocate_number(self) -> int:
         """Allocate a number that no table or run has used."""
         self.next_number += 1
         return self.next_number - 1
@@ -123,7 +123,7 @@ class Catalog:
         Raises:
             OSError: The disk is full or has failed. A later call can delete the remaining files.
         """
-        known = {table.number for table in self.levels.tables()}.union(self._read_still)
+        known = {table.number for table in self.levels.tables()}.union(self._pinned_tables)
         leftovers = [number for number in _table_numbers(self._disk) if number not in known]
         if self.damaged:
             leftovers = [number for number in leftovers if number >= self._first_own]
@@ -140,12 +140,12 @@ class Catalog:
             self._manifest.close()
             self._manifest = None
 
-    def _is_read_no_more(self, number: int) -> None:
-        del self._read_still[number]
+    def _on_table_released(self, number: int) -> None:
+        del self._pinned_tables[number]
         self.obsolete_files.append(table_name(number))
 
-    def _write(self, edit: Edit) -> None:
-        if self._manifest is None or self._manifest.size_bytes >= self._most_bytes:
+    def _write(self, edit: VersionEdit) -> None:
+        if self._manifest is None or self._manifest.size_bytes >= self._roll_at_bytes:
             self._roll()
         manifest = self._manifest
         assert manifest is not None
@@ -154,32 +154,32 @@ class Catalog:
             manifest.append(edit)
         except OSError as error:
             if is_lack_of_space(error):
-                self._cut_back(manifest, size_bytes)
+                self._truncate_manifest(manifest, size_bytes)
             raise
 
-    def _cut_back(self, manifest: Manifest, size_bytes: int) -> None:
+    def _truncate_manifest(self, manifest: Manifest, size_bytes: int) -> None:
         try:
-            manifest.cut_back(size_bytes)
+            manifest.truncate(size_bytes)
         except OSError as error:
             # Truncation needs no free space, so this is fatal. It is unknown whether the manifest has the edit.
             raise OSError(EIO, f"the end of the manifest is unknown: {error}") from error
 
     def _roll(self) -> None:
-        manifest = write_manifest(self._disk, self._number + 1, self._everything())
+        manifest = write_manifest(self._disk, self._number + 1, self._full_state())
         # The new manifest is complete and may become the only one, so its number must not be written again.
         self._number += 1
         try:
-            make_only(self._disk, self._number)
+            make_current(self._disk, self._number)
         except BaseException:
             manifest.close()
             raise
         if self._manifest is not None:
             self._manifest.close()
         self._manifest = manifest
-        self._most_bytes = max(_MANIFEST_BYTES, 2 * manifest.size_bytes)
+        self._roll_at_bytes = max(_MANIFEST_BYTES, 2 * manifest.size_bytes)
 
-    def _everything(self) -> Edit:
-        return Edit(
+    def _full_state(self) -> VersionEdit:
+        return VersionEdit(
             added=[AddedTable(run.level, run.number, table.meta) for run in self.levels.runs for table in run.tables],
             hidden=[(table.number, start, end) for table in self.levels.tables() for start, end in table.hidden],
             guards=list(self.levels.guards) or None,

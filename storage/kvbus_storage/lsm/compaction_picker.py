@@ -18,8 +18,8 @@ from kvbus_storage.lsm.levels import LEVELS, Levels, Run
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.table.table import Table
 
-_GUARDS_A_LEVEL = 4
-_ENTRIES_A_REMOVAL = 16
+_MAX_GUARDS_FACTOR = 4
+_ENTRIES_PER_TOMBSTONE = 16
 """The number of entries that may be rewritten to move one tombstone down a level.
 
 This is roughly the write amplification of any write at that level. Up to about 1/16 of a level may be garbage.
@@ -53,7 +53,7 @@ class Compaction:
         return [table for run in self.runs for table in run]
 
 
-class Order:
+class ManualCompaction:
     """A manual compaction, which moves all data into the deepest non-empty level, one level at a time.
 
     It takes only the tables that a level has when the compaction reaches it, so it finishes even under continuous
@@ -69,14 +69,16 @@ class Order:
         return here & self._found.setdefault(level, here)
 
 
-class Picker:
+class CompactionPicker:
     """Picks compactions, rotating through the key range of each level so that every table is eventually chosen."""
 
     def __init__(self, options: EngineOptions) -> None:
         self._options = options
         self._cursors = [b""] * LEVELS
 
-    def pick(self, levels: Levels, avoid: Collection[int] = (), order: Order | None = None) -> Compaction | None:
+    def pick(
+        self, levels: Levels, avoid: Collection[int] = (), order: ManualCompaction | None = None
+    ) -> Compaction | None:
         """Return the next compaction that involves none of the table numbers in ``avoid``, or None if none is due.
 
         Oversized levels have the highest priority. They are followed by the manual compaction ``order``, then by tables
@@ -87,15 +89,19 @@ class Picker:
             for candidate in self._candidates(levels, level, avoid):
                 return candidate
         if order is not None:
-            for candidate in self._ordered(levels, order, avoid):
+            for candidate in self._manual_candidates(levels, order, avoid):
                 return candidate
         return next(self._with_many_removals(levels, avoid), None) or _with_dropped_keys(levels, avoid)
 
-    def _ordered(self, levels: Levels, order: Order, avoid: Collection[int]) -> Iterator[Compaction]:
+    def _manual_candidates(
+        self, levels: Levels, order: ManualCompaction, avoid: Collection[int]
+    ) -> Iterator[Compaction]:
         used = sorted({run.level for run in levels.runs})
         for level in used:
             if (level == 0 or level < used[-1]) and (wanted := order.tables(levels, level)):
-                yield from (each for each in self._candidates(levels, level, avoid) if _meets(each.tables, wanted))
+                yield from (
+                    each for each in self._candidates(levels, level, avoid) if _includes_any(each.tables, wanted)
+                )
 
     def _with_many_removals(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
         """Yield compactions that push tombstones down a level, if they are a large enough share of the input.
@@ -104,17 +110,20 @@ class Picker:
         """
         for level in range(LEVELS - 1):
             tables = [
-                table for run in levels.level(level) for table in run.tables if _are_many(table.meta.removals, table)
+                table
+                for run in levels.level(level)
+                for table in run.tables
+                if _worth_compacting(table.meta.removals, table)
             ]
             if tables:
                 below = (self._compaction(levels, [[table]], level + 1) for table in tables)
-                for each in below if level else self._depths(levels, avoid):
-                    if _are_many(each.removals, *each.tables) and not _meets(each.tables, avoid):
+                for each in below if level else self._level0_candidates(levels, avoid):
+                    if _worth_compacting(each.removals, *each.tables) and not _includes_any(each.tables, avoid):
                         yield each
 
     def _candidates(self, levels: Levels, level: int, avoid: Collection[int]) -> Iterator[Compaction]:
-        candidates = self._depths(levels, avoid) if level == 0 else self._tables(levels, level)
-        return (candidate for candidate in candidates if not _meets(candidate.tables, avoid))
+        candidates = self._level0_candidates(levels, avoid) if level == 0 else self._level_candidates(levels, level)
+        return (candidate for candidate in candidates if not _includes_any(candidate.tables, avoid))
 
     def depth(self, levels: Levels, avoid: Collection[int] = ()) -> int:
         """Return the maximum number of overlapping level 0 runs that are not separated by a table in ``avoid``."""
@@ -123,7 +132,7 @@ class Picker:
         for run in levels.level(0):
             met: dict[int, bool] = {}
             for table in run.tables:
-                for interval in _reach(levels.guards, table):
+                for interval in _guard_intervals(levels.guards, table):
                     met[interval] = met.get(interval, False) or table.number in avoid
             for interval, is_avoided in met.items():
                 depths[interval] = 0 if is_avoided else depths[interval] + 1
@@ -146,14 +155,14 @@ class Picker:
         for run in levels.level(0):
             touched: dict[int, None] = {}
             for table in run.tables:
-                for interval in _reach(levels.guards, table):
+                for interval in _guard_intervals(levels.guards, table):
                     touched[interval] = None
                     sizes[interval] += table.meta.size_bytes
             for interval in touched:
                 depths[interval] += 1
         return list(zip(depths, sizes, range(len(depths)), strict=True))
 
-    def _depths(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
+    def _level0_candidates(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
         """Yield a level 0 compaction for each guard interval, deepest interval first.
 
         Each includes the overlapping level 1 tables. If an interval has many runs, only the oldest are taken. If tables
@@ -163,24 +172,24 @@ class Picker:
         for depth, _, interval in sorted(self._intervals(levels), reverse=True):
             if not depth:
                 return
-            chosen = [[table for table in run.tables if interval in _reach(guards, table)] for run in runs]
+            chosen = [[table for table in run.tables if interval in _guard_intervals(guards, table)] for run in runs]
             # A table that predates a guard can span several intervals, so include all tables that overlap it.
             while (wider := _overlapping(runs, chosen)) != chosen:
                 chosen = wider
             there = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
             oldest = there[-_RUNS_AT_ONCE * self._options.level0_runs :]
             downwards = self._compaction(levels, [tables for _, tables in oldest], 1)
-            if not _meets(downwards.tables, avoid):
+            if not _includes_any(downwards.tables, avoid):
                 yield downwards
                 continue
             longest = list[tuple[int, list[Table]]]()
-            for is_avoided, stretch in groupby(there, lambda each: _meets(each[1], avoid)):
+            for is_avoided, stretch in groupby(there, lambda each: _includes_any(each[1], avoid)):
                 longest = longest if is_avoided else max(longest, list(stretch), key=len)
             if len(longest) > 1 and len(longest) >= self._options.level0_runs:
                 inputs = [tables for _, tables in longest]
                 yield Compaction(runs=inputs, to=0, run=longest[0][0], drops_removals=False, moves=False)
 
-    def _tables(self, levels: Levels, level: int) -> Iterator[Compaction]:
+    def _level_candidates(self, levels: Levels, level: int) -> Iterator[Compaction]:
         """Yield a compaction for each table in ``level``, starting after the table that was yielded last."""
         (run,) = levels.level(level)
         begin = bisect_right([table.first_key for table in run.tables], self._cursors[level])
@@ -197,13 +206,13 @@ class Picker:
         return Compaction(
             runs=inputs,
             to=to,
-            drops_removals=not _older(levels, to, first, last),
+            drops_removals=not _overlaps_deeper_level(levels, to, first, last),
             moves=only is not None and not only.hidden and not only.meta.removals,
             removals=sum(table.meta.removals for run in runs for table in run),
         )
 
 
-def fitting_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
+def choose_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
     """Return the guards at which new tables in levels 0 and 1 should be split.
 
     No interval of level 1 holds much more than ``guard_bytes``. The number of guards is limited to four times the
@@ -221,7 +230,7 @@ def fitting_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
                 size = 0
             size += table.meta.size_bytes
     found.sort()
-    most = _GUARDS_A_LEVEL * max(options.level1_bytes // options.guard_bytes, 1)
+    most = _MAX_GUARDS_FACTOR * max(options.level1_bytes // options.guard_bytes, 1)
     if len(found) > most:
         sizes = [0] * (len(found) + 1)
         for run in (*levels.level(0), *levels.level(1)):
@@ -239,27 +248,27 @@ def _with_dropped_keys(levels: Levels, avoid: Collection[int]) -> Compaction | N
     for run in levels.runs:
         for table in run.tables if run.level else ():
             if table.hidden and table.number not in avoid:
-                older = _older(levels, run.level, table.first_key, table.last_key)
+                older = _overlaps_deeper_level(levels, run.level, table.first_key, table.last_key)
                 return Compaction(runs=[[table]], to=run.level, drops_removals=not older, moves=False)
     return None
 
 
-def _are_many(removals: int, *tables: Table) -> bool:
+def _worth_compacting(removals: int, *tables: Table) -> bool:
     """Return whether moving ``removals`` tombstones down a level justifies rewriting ``tables``."""
-    return removals * _ENTRIES_A_REMOVAL >= sum(table.meta.entries for table in tables)
+    return removals * _ENTRIES_PER_TOMBSTONE >= sum(table.meta.entries for table in tables)
 
 
-def _older(levels: Levels, level: int, first: bytes, last: bytes) -> bool:
+def _overlaps_deeper_level(levels: Levels, level: int, first: bytes, last: bytes) -> bool:
     """Return whether a level deeper than ``level`` may contain keys from ``first`` to ``last``."""
     return any(run.level > level and run.overlapping(first, last) for run in levels.runs)
 
 
-def _reach(guards: Sequence[bytes], table: Table) -> range:
+def _guard_intervals(guards: Sequence[bytes], table: Table) -> range:
     """Return the numbers of the guard intervals that the table's key range overlaps."""
     return range(bisect_right(guards, table.first_key), bisect_right(guards, table.last_key) + 1)
 
 
-def _meets(tables: Iterable[Table], avoid: Collection[int]) -> bool:
+def _includes_any(tables: Iterable[Table], avoid: Collection[int]) -> bool:
     return any(table.number in avoid for table in tables)
 
 

@@ -21,12 +21,12 @@ from kvbus_storage.log.payload import encode_batch, encode_keys
 from kvbus_storage.log.recovery import LogTail
 from kvbus_storage.logged_engine import LoggedEngine
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.compaction_picker import Order
+from kvbus_storage.lsm.compaction_picker import ManualCompaction
 from kvbus_storage.lsm.ingestion import Ingestion, key_range
-from kvbus_storage.lsm.levels import Probes
+from kvbus_storage.lsm.levels import FilterStats
 from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
-from kvbus_storage.lsm.range_deletions import Drop
+from kvbus_storage.lsm.range_deletions import RangeTombstone
 from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.lsm.view import View, scan_all
 from kvbus_storage.memtable import Undo
@@ -36,7 +36,7 @@ from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.tombstone import REMOVED
 
 _LEAST_CACHE_BYTES = 1 << 20
-_MOST_SEGMENTS = 32
+_MAX_SEGMENTS = 32
 """A memtable is flushed when it spans more log segments than this. Every restart adds a segment, however small."""
 _LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
@@ -55,7 +55,7 @@ class Recovered:
     segments: tuple[tuple[int, int], ...]
     memtables: Memtables
     raft: RecoveredRaft
-    drops: list[Drop]
+    drops: list[RangeTombstone]
     catalog: Catalog
     cache: BlockCache
 
@@ -91,7 +91,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._memtables = recovered.memtables
         self._catalog = recovered.catalog
         self._cache = recovered.cache
-        self._probes = Probes()
+        self._probes = FilterStats()
         self._row_cache = RowCache(self._memtables.to_free, options.row_cache_bytes * 5 // 4)
         self._log = CommitLog(disk, options, recovered.tail, clock=clock, on_sync=on_sync)
         self._raft = SegmentRaftLog(self._log, recovered.raft, store=self._store)
@@ -105,26 +105,26 @@ class LsmEngine(LoggedEngine[CommitLog]):
         flushed_lsn = frozen[0].lsn if frozen else self._catalog.flushed_lsn
         self._log.resume(Lsn(flushed_lsn), sum(end for _, end in self._segments))
         self._on_full: Callable[[], object] = self._maintenance.flush_next
-        self._maintenance.catch_up()
-        self._share_memory()
+        self._maintenance.flush_recovered()
+        self._resize_caches()
 
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         record = self._memtables.get(key)
         if record is None:
             record = self._row_cache.get(key)
             if record is None:
                 record = self._catalog.levels.find(key, self._probes)
                 if record is not None and record is not REMOVED:
-                    self._free_as_much(self._row_cache.admit_one(key, record))
+                    self._free_for_admitted(self._row_cache.admit_one(key, record))
         return None if record is REMOVED else record
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         memtables = self._memtables
         found = memtables.multi_get(keys)
         if None in found:
@@ -159,13 +159,13 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def purge(self, keys: Sequence[bytes]) -> Lsn:
         """Write tombstones for ``keys`` and queue the deletion for the log."""
         self._log.check_writable()
-        undo = self._memtables.active.remove(keys)
-        self._row_cache.forget(keys)
+        undo = self._memtables.active.put_tombstones(keys)
+        self._row_cache.invalidate(keys)
         return self._log.add(Kind.PURGE, encode_keys(keys), undo)
 
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
-        durable = self._log.commit(self._tidy_memory)
+        durable = self._log.commit(self._maintain_memory)
         if self._log.is_segment_full or self._memtables.active.memory_bytes >= self._options.memtable_bytes:
             self._freeze()
             self._on_full()
@@ -174,7 +174,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         memtables = self._memtables
         if not memtables.frozen and not self._catalog.levels.runs:
             return memtables.active.scan(start, end)
@@ -183,7 +183,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def snapshot(self) -> View:
         """Return a point-in-time snapshot. This copies the active memtable."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return View(self._log.applied_lsn, self._memtables.snapshot(), self._catalog.levels, self._probes)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
@@ -194,7 +194,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self.commit()
         # The manifest will also record the deletion, and it must never be ahead of the log.
         self._log.sync()
-        self._maintenance.drop(Drop(lsn, start, end))
+        self._maintenance.drop(RangeTombstone(lsn, start, end))
         self._row_cache.clear()
         return lsn
 
@@ -229,7 +229,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """Commit, freeze the memtable if its segment is old, and return whether a flush was started."""
         self.commit()
         is_old = self._log.is_old(has_closed=bool(self._segments), removals=self._memtables.active.removals)
-        if is_old or len(self._segments) > _MOST_SEGMENTS:
+        if is_old or len(self._segments) > _MAX_SEGMENTS:
             self._freeze()
         return self._maintenance.flush_next()
 
@@ -242,16 +242,16 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def compact_due(self) -> bool:
         """Start the most urgent file deletion, ingestion or compaction, and return whether a job was started."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         if self._maintenance.must_flush_first and self._log.applied_lsn == self._log.last_lsn:
             self.flush()
-        self._share_memory()
-        return self._maintenance.tidy_next()
+        self._resize_caches()
+        return self._maintenance.start_next_non_flush()
 
     def compact(self) -> None:
         """Start a manual compaction of all existing tables into one level. It runs in bounded steps."""
-        self._maintenance.order = Order()
-        self._maintenance.pace.call_for_compactions()
+        self._maintenance.order = ManualCompaction()
+        self._maintenance.pace.resume_compactions()
         self.compact_due()
 
     def stats(self) -> dict[str, int]:
@@ -302,15 +302,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def _freeze(self) -> None:
         """Rotate the log segment and switch to a new memtable. No batches may be queued."""
         if self._log.has_records:
-            self._segments = (*self._segments, self._log.turn())
+            self._segments = (*self._segments, self._log.rotate())
         elif self._segments and not self._log.segment_bytes:
             # Recovered segments are already closed, but they cannot be deleted until a newer segment exists.
-            self._log.turn()
+            self._log.rotate()
         if self._segments:
             self._memtables.freeze(self._segments, self._log.last_lsn, self._raft.applied())
             self._segments = ()
-            self._maintenance.weigh()
-            self._share_memory()
+            self._maintenance.update_throttle()
+            self._resize_caches()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
         active = self._memtables.active
@@ -318,19 +318,21 @@ class LsmEngine(LoggedEngine[CommitLog]):
         # The caller's previous records may come from older layers, but undo needs this memtable's own entries.
         undo = active.put(keys, records)
         if len(active) > known:
-            self._row_cache.forget(keys)
+            self._row_cache.invalidate(keys)
         return undo
 
-    def _tidy_memory(self, added_bytes: int) -> None:
+    def _maintain_memory(self, added_bytes: int) -> None:
         """Index new keys for scans, move flushed records to the row cache, and free unused memtables.
 
         The work is incremental. Each call does little compared with the cost of committing ``added_bytes``.
         """
         memtables = self._memtables
-        memtables.active.group_new_keys()
+        memtables.active.index_new_keys()
         if memtables.flushed is not None:
             share = _LEAST_MOVED + added_bytes // _BYTES_FOR_EACH_MOVED
-            self._row_cache.keep(memtables.drain_flushed(min(share, _MOST_MOVED) if added_bytes else _MOVED_WHEN_IDLE))
+            self._row_cache.insert(
+                memtables.drain_flushed(min(share, _MOST_MOVED) if added_bytes else _MOVED_WHEN_IDLE)
+            )
         else:
             self._row_cache.evict()
         if memtables.to_free:
@@ -350,14 +352,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
                 if record is not None and record is not REMOVED:
                     records[index] = found[key] = record
         if found:
-            self._free_as_much(self._row_cache.admit(found))
+            self._free_for_admitted(self._row_cache.admit(found))
         return records
 
-    def _free_as_much(self, kept_bytes: int) -> None:
+    def _free_for_admitted(self, kept_bytes: int) -> None:
         if self._memtables.to_free:
             self._memtables.free_bytes(2 * kept_bytes)
 
-    def _share_memory(self) -> None:
+    def _resize_caches(self) -> None:
         """Resize the block cache and the row cache to fit the memory left by filters, indexes and older memtables."""
         options = self._options
         left = options.tables_bytes - self._tables_memory()

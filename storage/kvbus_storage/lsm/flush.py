@@ -19,7 +19,7 @@ from kvbus_storage.log.payload import (
     decode_keys,
     decode_range,
 )
-from kvbus_storage.log.reader import read_records, read_records_back
+from kvbus_storage.log.reader import read_records, read_records_reversed
 from kvbus_storage.lsm.merge import Chunk
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import TableMeta
@@ -44,7 +44,7 @@ def flush(task: FlushTask) -> list[TableMeta]:
         CorruptionError: A segment is corrupt.
         OSError: The disk is full or has failed.
     """
-    newest = Newest()
+    newest = LatestRecords()
     for segment, end in reversed(task.segments):
         _read(task.disk, segment, end, newest, task.output.give_way)
     return write_tables(task.disk, in_chunks(newest.records), task.output)
@@ -58,7 +58,7 @@ def in_chunks(records: dict[bytes, bytes]) -> Iterator[Chunk]:
         yield part, list(map(records.__getitem__, part))
 
 
-class Newest:
+class LatestRecords:
     """Collects the latest record of each key from log records that are supplied newest first.
 
     Reading in this order lets the flush skip overwritten records.
@@ -68,33 +68,33 @@ class Newest:
         self.records: dict[bytes, bytes] = {}
         self._dropped: list[tuple[bytes, bytes]] = []
 
-    def take(self, record: LogRecord) -> None:
+    def add(self, record: LogRecord) -> None:
         """Add a log record, which must be older than all records added so far.
 
         Raises:
             FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RECORD:
-            self._take_batch(record.payload, 0)
+            self._add_batch(record.payload, 0)
         elif record.kind == Kind.APPLIED:
-            self._take_batch(record.payload, APPLIED_HEAD_BYTES)
+            self._add_batch(record.payload, APPLIED_HEAD_BYTES)
         elif record.kind == Kind.PURGE:
-            self.records.update(dict.fromkeys(self._fresh(decode_keys(record.payload)), REMOVED))
+            self.records.update(dict.fromkeys(self._not_superseded(decode_keys(record.payload)), REMOVED))
         elif record.kind == Kind.DROP_RANGE:
             self._dropped.append(decode_range(record.payload))
 
-    def _take_batch(self, payload: bytes, at: int) -> None:
+    def _add_batch(self, payload: bytes, at: int) -> None:
         keys, records_at = decode_batch_keys(payload, at)
         if not self._dropped and self.records.keys().isdisjoint(keys):
             self.records.update(zip(keys, decode_batch_records(payload, records_at, len(keys)), strict=True))
             return
-        fresh = self._fresh(keys)
+        fresh = self._not_superseded(keys)
         if fresh:
             records = decode_batch_records(payload, records_at, len(keys))
             # If a key appears twice in a batch, its last record wins.
             self.records.update(pair for pair in zip(keys, records, strict=True) if pair[0] in fresh)
 
-    def _fresh(self, keys: list[bytes]) -> set[bytes]:
+    def _not_superseded(self, keys: list[bytes]) -> set[bytes]:
         """Return the ``keys`` that no newer log record has overwritten or deleted."""
         fresh = set(keys).difference(self.records)
         for start, end in self._dropped:
@@ -104,14 +104,14 @@ class Newest:
         return fresh
 
 
-def _read(disk: Disk, segment: int, end: int, newest: Newest, give_way: Callable[[], object]) -> None:
+def _read(disk: Disk, segment: int, end: int, newest: LatestRecords, give_way: Callable[[], object]) -> None:
     name = segment_name(segment)
     file = disk.open(name)
     at = end
     try:
-        for record in read_records_back(file, segment, end, give_way):
+        for record in read_records_reversed(file, segment, end, give_way):
             at = record.offset
-            newest.take(record)
+            newest.add(record)
             give_way()
         if at != HEADER_BYTES:
             at = max((record.end for record in read_records(file, segment, end)), default=HEADER_BYTES)

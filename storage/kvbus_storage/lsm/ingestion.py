@@ -29,7 +29,7 @@ class Ingestion:
     done: Callable[[Exception | None], object]
 
 
-class Ingestions:
+class IngestionQueue:
     """The queue of ingestion requests that are waiting for the worker."""
 
     def __init__(self) -> None:

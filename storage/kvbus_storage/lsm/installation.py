@@ -9,9 +9,9 @@ from kvbus.errors import CorruptionError, ReadOnly, WorkerDied
 from kvbus_storage.disk_space import is_lack_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.compaction_picker import fitting_guards
-from kvbus_storage.lsm.manifest_format import Edit
-from kvbus_storage.lsm.throttling import Pace
+from kvbus_storage.lsm.compaction_picker import choose_guards
+from kvbus_storage.lsm.manifest_format import VersionEdit
+from kvbus_storage.lsm.throttling import Throttle
 from kvbus_storage.options import EngineOptions
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ class Installer:
     ``is_busy`` is true while the worker runs a job, whose output tables must not be mistaken for orphans.
     """
 
-    def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Pace) -> None:
+    def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Throttle) -> None:
         self._options = options
         self._log = log
         self._catalog = catalog
@@ -39,9 +39,9 @@ class Installer:
         """
         if self._has_leftovers:
             self.remove_leftovers()
-        return not self._has_leftovers and self.guarded(self._catalog.ensure_manifest) is None
+        return not self._has_leftovers and self.attempt(self._catalog.ensure_manifest) is None
 
-    def install(self, edit: Edit) -> None:
+    def install(self, edit: VersionEdit) -> None:
         """Apply an edit, and then update the guards to fit the new tables if disk space allows.
 
         Raises:
@@ -49,16 +49,16 @@ class Installer:
             OSError: The disk is full or has failed.
         """
         self._catalog.install(edit)
-        guards = fitting_guards(self._catalog.levels, self._options)
+        guards = choose_guards(self._catalog.levels, self._options)
         if guards != list(self._catalog.levels.guards):
             try:
-                self._catalog.install(Edit(guards=guards))
+                self._catalog.install(VersionEdit(guards=guards))
             except OSError as error:
                 if not is_lack_of_space(error):
                     raise
-                self._pace.found_no_space()
+                self._pace.delay_jobs()
 
-    def guarded(self, act: Callable[[], None]) -> Exception | None:
+    def attempt(self, act: Callable[[], None]) -> Exception | None:
         """Call ``act``. Return its error if the failure is transient, or None on success.
 
         Raises:
@@ -68,19 +68,19 @@ class Installer:
             act()
         except CorruptionError as error:
             # The worker's new output is unreadable, but writing it again may succeed.
-            self.failed("install", error)
+            self.record_failure("install", error)
             return error
         except ReadOnly as error:
             logger.warning("the new tables could not be installed; the job will be retried: %s", error)
-            self._pace.found_no_space()
+            self._pace.delay_jobs()
             self.remove_leftovers()
             return error
         except OSError as error:
-            self.failed("install", error)
+            self.record_failure("install", error)
             return error
         return None
 
-    def failed(self, what: str, error: Exception) -> None:
+    def record_failure(self, what: str, error: Exception) -> None:
         """Record a failure, and clean up so that the operation can be retried.
 
         Raises:
@@ -92,12 +92,12 @@ class Installer:
                 self._log.stop(error)
                 raise error
             # Writes continue as long as there is space for the log itself.
-            self._pace.found_no_space()
+            self._pace.delay_jobs()
         elif not isinstance(error, (WorkerDied, CorruptionError, FileExistsError, FileNotFoundError)):
             raise error
         if isinstance(error, FileExistsError):
             # Skip the next table number, because the directory entry with that name may be impossible to delete.
-            self._catalog.take_number()
+            self._catalog.allocate_number()
         logger.warning("%s failed and will be tried again: %s", what, error)
         self.remove_leftovers()
 
@@ -116,6 +116,6 @@ class Installer:
             if not is_lack_of_space(error):
                 self._log.stop(error)
                 raise
-            self._pace.found_no_space()
+            self._pace.delay_jobs()
             return
         self._has_leftovers = False

@@ -58,7 +58,7 @@ class Run:
 
 
 @dataclass(slots=True)
-class Probes:
+class FilterStats:
     """Bloom filter statistics: the numbers of lookups, positive results and false positives."""
 
     filters: int = 0
@@ -91,7 +91,7 @@ class Levels:
         """Return the runs of a level, newest first. Only level 0 can have more than one."""
         return [run for run in self.runs if run.level == level]
 
-    def find(self, key: bytes, probes: Probes) -> bytes | None:
+    def find(self, key: bytes, probes: FilterStats) -> bytes | None:
         """Return the record at ``key``, REMOVED for a tombstone, or None.
 
         Raises:

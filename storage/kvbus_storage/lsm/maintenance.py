@@ -21,15 +21,15 @@ from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import segment_name
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 from kvbus_storage.lsm.compaction import CompactionTask, Input, compact
-from kvbus_storage.lsm.compaction_picker import Compaction, Order, Picker
+from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
-from kvbus_storage.lsm.ingestion import Ingestion, Ingestions, IngestTask, ingest
+from kvbus_storage.lsm.ingestion import Ingestion, IngestionQueue, IngestTask, ingest
 from kvbus_storage.lsm.installation import Installer
-from kvbus_storage.lsm.manifest_format import AddedTable, Edit
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
-from kvbus_storage.lsm.range_deletions import Drop, hidden_by
-from kvbus_storage.lsm.throttling import Pace
+from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
+from kvbus_storage.lsm.throttling import Throttle
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
 from kvbus_storage.table.format import table_number
@@ -39,7 +39,7 @@ from kvbus_storage.tombstone import REMOVED
 
 logger = logging.getLogger(__name__)
 
-_MOVES_AN_EDIT = 16
+_MOVES_PER_EDIT = 16
 
 Outcome = list[TableMeta] | Exception
 
@@ -69,17 +69,17 @@ class Maintenance:
         self._memtables = memtables
         self._catalog = catalog
         self._raft = raft
-        self._picker = Picker(options)
+        self._picker = CompactionPicker(options)
         self._clock = clock
         self._submitted_at = 0.0
         self._busy_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
         self._damaged = dict.fromkeys(catalog.damaged)
-        self._ingests = Ingestions()
+        self._ingests = IngestionQueue()
         self._sweeper = Sweeper(disk, log, catalog)
-        self.order: Order | None = None
-        self.pace = Pace(options, clock)
-        self.drops: list[Drop] = []
+        self.order: ManualCompaction | None = None
+        self.pace = Throttle(options, clock)
+        self.drops: list[RangeTombstone] = []
         self._installer = Installer(options, log, catalog, self.pace)
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = 0
@@ -95,10 +95,10 @@ class Maintenance:
         """The maximum number of overlapping runs in level 0."""
         return self._picker.depth(self._catalog.levels)
 
-    def weigh(self) -> None:
+    def update_throttle(self) -> None:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
         share = self._memtables.frozen_bytes / self._options.waiting_bytes
-        self.pace.weigh(len(self._memtables.frozen), self._depth_to_compact, share)
+        self.pace.update(len(self._memtables.frozen), self._depth_to_compact, share)
         # Throttling alone cannot bound memory, because the worker may hang indefinitely.
         self._log.stall(share >= 1)
 
@@ -112,22 +112,22 @@ class Maintenance:
     def flush_next(self) -> bool:
         """Start flushing the oldest frozen memtable if the worker is idle, and return whether a flush started."""
         waiting = self._memtables.frozen
-        if not waiting or not self._is_free():
+        if not waiting or not self._can_submit():
             return False
         frozen = waiting[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
             # The next segment must exist before this one is deleted, and the disk has no space for it.
             return False
         task = FlushTask(disk=self._disk, segments=frozen.segments, output=self._output(frozen.lsn, level=0))
-        self._submit(flush, task, partial(self._flush_ended, frozen))
+        self._submit(flush, task, partial(self._on_flush_done, frozen))
         return True
 
-    def tidy_next(self) -> bool:
+    def start_next_non_flush(self) -> bool:
         """Start a file deletion, ingestion or compaction if the worker is idle, and return whether one started."""
         return self._sweep_next() or self._ingest_next() or self._compact_next()
 
     def _compact_next(self) -> bool:
-        if self._memtables.frozen or not self._is_free() or not self.pace.may_compact(self._depth_to_compact):
+        if self._memtables.frozen or not self._can_submit() or not self.pace.may_compact(self._depth_to_compact):
             return False
         picked = self._pick()
         if picked is None:
@@ -143,21 +143,21 @@ class Maintenance:
             output=self._output(max(lsns), level=picked.to),
         )
         self._busy_tables = frozenset(table.number for table in picked.tables)
-        self.pace.compacts(sum(table.meta.size_bytes for table in picked.tables))
-        self._submit(compact, task, partial(self._compaction_ended, task, picked.to, picked.run))
+        self.pace.charge_compaction(sum(table.meta.size_bytes for table in picked.tables))
+        self._submit(compact, task, partial(self._on_compaction_done, task, picked.to, picked.run))
         return True
 
     def _pick(self) -> Compaction | None:
         """Return the next compaction that needs the worker. Trivial moves are applied at once, several per edit."""
         levels, moves = self._catalog.levels, dict[int, AddedTable]()
         while picked := self._picker.pick(levels, self._damaged, self.order):
-            if not picked.moves or len(moves) == _MOVES_AN_EDIT:
+            if not picked.moves or len(moves) == _MOVES_PER_EDIT:
                 break
             (table,) = picked.tables
             moves[table.number] = AddedTable(picked.to, 0, table.meta)
             levels = levels.changed([(picked.to, 0, table)], ())
         if moves:
-            if self._installer.guarded(partial(self._install, Edit(added=list(moves.values())))) is not None:
+            if self._installer.attempt(partial(self._install, VersionEdit(added=list(moves.values())))) is not None:
                 return None
             # Pick again, because the edit may have changed the guards.
             picked = self._picker.pick(self._catalog.levels, self._damaged, self.order)
@@ -168,7 +168,7 @@ class Maintenance:
         return picked
 
     def _ingest_next(self) -> bool:
-        if not self._ingests or self._memtables.frozen or self.must_flush_first or not self._is_free():
+        if not self._ingests or self._memtables.frozen or self.must_flush_first or not self._can_submit():
             return False
         ingestion = self._ingests.take()
         if ingestion is None:
@@ -176,21 +176,23 @@ class Maintenance:
         # The output records the newest LSN, so that LSN must not be reused after a power failure.
         self._log.sync()
         task = IngestTask(disk=self._disk, files=ingestion.files, output=self._output(self._log.last_lsn, level=1))
-        self._submit(ingest, task, partial(self._ingest_ended, ingestion))
+        self._submit(ingest, task, partial(self._on_ingest_done, ingestion))
         return True
 
     @property
     def must_flush_first(self) -> bool:
         """Whether tombstones in the active memtable would shadow keys in the files that await ingestion."""
         active = self._memtables.active
-        return active.removals > 0 and any(active.has_removed(first, last) for first, last in self._ingests.ranges())
+        return active.removals > 0 and any(
+            active.has_tombstone_in(first, last) for first, last in self._ingests.ranges()
+        )
 
     def ingest(self, ingestion: Ingestion) -> None:
         """Queue an ingestion, which starts as soon as the worker is available."""
         self._ingests.add(ingestion)
-        self._go_on()
+        self._start_next_job()
 
-    def catch_up(self) -> None:
+    def flush_recovered(self) -> None:
         """Synchronously flush recovered memtables until at most one frozen memtable remains.
 
         If the disk is full, the rest stay in memory.
@@ -200,9 +202,9 @@ class Maintenance:
         """
         while len(waiting := self._memtables.frozen) > 1:
             try:
-                self.write_here(waiting[-1])
+                self.flush_from_memory(waiting[-1])
             except FileExistsError as error:
-                self._installer.failed("flush", error)
+                self._installer.record_failure("flush", error)
             except (OSError, ReadOnly) as error:
                 if isinstance(error, OSError) and not is_lack_of_space(error):
                     raise
@@ -210,7 +212,7 @@ class Maintenance:
                 self._installer.remove_leftovers()
                 return
 
-    def write_here(self, frozen: FrozenMemtable) -> None:
+    def flush_from_memory(self, frozen: FrozenMemtable) -> None:
         """Flush the oldest memtable directly from memory, in this process.
 
         This is used during recovery and when the log is unreadable.
@@ -226,7 +228,7 @@ class Maintenance:
         metas = write_tables(self._disk, in_chunks(records), output)
         self._install_flush(frozen, metas)
 
-    def drop(self, drop: Drop) -> None:
+    def drop(self, drop: RangeTombstone) -> None:
         """Apply a logged range deletion, and remove the tables that it covers completely."""
         self.drops.append(drop)
         self._memtables.drop(drop.start, drop.end)
@@ -237,7 +239,7 @@ class Maintenance:
     def _depth_to_compact(self) -> int:
         return self._picker.depth(self._catalog.levels, self._damaged)
 
-    def _is_free(self) -> bool:
+    def _can_submit(self) -> bool:
         """Return whether the worker can accept a job."""
         is_free = not self._installer.is_busy and self._log.running and self.pace.may_work()
         return is_free and self._installer.is_ready()
@@ -265,7 +267,7 @@ class Maintenance:
         self._worker.submit(job, task, done)
         self._installer.is_busy = True
 
-    def _flush_ended(self, frozen: FrozenMemtable, outcome: Outcome) -> None:
+    def _on_flush_done(self, frozen: FrozenMemtable, outcome: Outcome) -> None:
         self._installer.is_busy = False
         self.flush_seconds += self._clock() - self._submitted_at
         if not self._log.running:
@@ -275,14 +277,14 @@ class Maintenance:
             self._installer.failures += 1
             self._installer.remove_leftovers()
             if self._installer.is_ready():
-                self._installer.guarded(lambda: self.write_here(frozen))
+                self._installer.attempt(lambda: self.flush_from_memory(frozen))
         elif isinstance(outcome, Exception):
-            self._installer.failed("flush", outcome)
+            self._installer.record_failure("flush", outcome)
         else:
-            if self._installer.guarded(lambda: self._install_flush(frozen, outcome)) is None:
-                self._go_on()
+            if self._installer.attempt(lambda: self._install_flush(frozen, outcome)) is None:
+                self._start_next_job()
 
-    def _compaction_ended(self, task: CompactionTask, to: int, number: int, outcome: Outcome) -> None:
+    def _on_compaction_done(self, task: CompactionTask, to: int, number: int, outcome: Outcome) -> None:
         # The task has only table numbers. A reference to an input table would delay the deletion of its file.
         known = {each.number: each.hidden for run in task.runs for each in run}
         self._installer.is_busy = False
@@ -295,9 +297,9 @@ class Maintenance:
             self._damaged |= dict.fromkeys([damaged] if damaged in known else known)
             logger.error("compaction will skip a corrupt table: %s", outcome)
         if isinstance(outcome, Exception):
-            self._installer.failed("compaction", outcome)
+            self._installer.record_failure("compaction", outcome)
             if isinstance(outcome, OSError) and is_lack_of_space(outcome):
-                self.pace.put_off_compactions()
+                self.pace.delay_compactions()
             return
         late = dict.fromkeys(
             each
@@ -306,72 +308,72 @@ class Maintenance:
             for each in table.hidden
             if each not in known[table.number]
         )
-        edit = Edit(
+        edit = VersionEdit(
             added=[AddedTable(to, number, meta) for meta in outcome],
             removed=list(known),
             hidden=[(meta.number, start, end) for meta in outcome for start, end in late],
         )
-        self._count(outcome)
+        self._advance_table_number(outcome)
         self.compactions += 1
         self.compacted_bytes += sum(meta.size_bytes for meta in outcome)
-        if self._installer.guarded(lambda: self._install(edit)) is None:
+        if self._installer.attempt(lambda: self._install(edit)) is None:
             self._remove_hidden_tables()
-            self._go_on()
+            self._start_next_job()
 
-    def _ingest_ended(self, ingestion: Ingestion, outcome: Outcome) -> None:
+    def _on_ingest_done(self, ingestion: Ingestion, outcome: Outcome) -> None:
         self._installer.is_busy = False
         if not self._log.running:
             return
         if isinstance(outcome, Exception):
             try:
-                self._installer.failed("ingestion", outcome)
+                self._installer.record_failure("ingestion", outcome)
             finally:
                 ingestion.done(outcome)
             return
-        self._count(outcome)
-        run = self._catalog.take_number()
+        self._advance_table_number(outcome)
+        run = self._catalog.allocate_number()
         added = [AddedTable(0, run, meta) for meta in outcome]
-        failure = self._installer.guarded(
-            partial(self._install, Edit(added=added, hidden=hidden_by(self.drops, outcome)))
+        failure = self._installer.attempt(
+            partial(self._install, VersionEdit(added=added, hidden=hidden_by(self.drops, outcome)))
         )
         if failure is None:
-            self._installer.guarded(lambda: remove_files(self._disk, ingestion.files))
+            self._installer.attempt(lambda: remove_files(self._disk, ingestion.files))
         ingestion.done(failure)
         if failure is None:
-            self._go_on()
+            self._start_next_job()
 
-    def _go_on(self) -> None:
+    def _start_next_job(self) -> None:
         """Start the next job, if there is one."""
         if not self.flush_next():
-            self.tidy_next()
+            self.start_next_non_flush()
 
     def _sweep_next(self) -> bool:
         """Have the worker delete obsolete files. Deleting a large file would block the event loop for milliseconds."""
-        if not self._catalog.obsolete_files or not self._is_free():
+        if not self._catalog.obsolete_files or not self._can_submit():
             return False
         task = self._sweeper.task(one_by_one=self.pace.is_gentle)
-        self._submit(sweep, task, partial(self._sweep_ended, task))
+        self._submit(sweep, task, partial(self._on_sweep_done, task))
         return True
 
-    def _sweep_ended(self, task: SweepTask, outcome: bool | Exception) -> None:
+    def _on_sweep_done(self, task: SweepTask, outcome: bool | Exception) -> None:
         self._installer.is_busy = False
         if not self._log.running:
             return
         if isinstance(outcome, Exception):
-            self._sweeper.failed(task)
-            self._installer.failed("removing files", outcome)
+            self._sweeper.requeue(task)
+            self._installer.record_failure("removing files", outcome)
             return
-        self._sweeper.ended(task, makes_spares=outcome)
-        self._go_on()
+        self._sweeper.on_done(task, makes_spares=outcome)
+        self._start_next_job()
 
     def _install_flush(self, frozen: FrozenMemtable, metas: list[TableMeta]) -> None:
         catalog = self._catalog
-        self._count(metas)
-        run = catalog.take_number()
+        self._advance_table_number(metas)
+        run = catalog.allocate_number()
         base = frozen.segments[-1][0] + 1
         if self._raft.leave_segments_before(base):
-            self._log.carry()
-        edit = Edit(
+            self._log.commit_carried_over()
+        edit = VersionEdit(
             added=[AddedTable(0, run, meta) for meta in metas],
             hidden=hidden_by(self.drops, [*metas, *(table.meta for table in catalog.levels.tables())]),
             base=base,
@@ -381,24 +383,24 @@ class Maintenance:
         first = catalog.base
         self._install(edit)
         self._memtables.remove_flushed(frozen)
-        self.weigh()
+        self.update_throttle()
         self.drops = [drop for drop in self.drops if drop.lsn > frozen.lsn]
         self.flushes += 1
         self.flushed_bytes += sum(meta.size_bytes for meta in metas)
         catalog.obsolete_files += map(segment_name, range(first, base))
         self._sweeper.flushed_segment_bytes = frozen.segments[-1][1]
-        self._log.forget(base)
+        self._log.forget_segments_before(base)
 
-    def _install(self, edit: Edit) -> None:
+    def _install(self, edit: VersionEdit) -> None:
         self._installer.install(edit)
-        self.weigh()
+        self.update_throttle()
 
     def _remove_hidden_tables(self) -> None:
         """Remove tables whose keys are all deleted, except for those that a running compaction will remove."""
         hidden = [table.number for table in self._catalog.levels.tables() if table.is_hidden]
         if free := [number for number in hidden if number not in self._busy_tables]:
-            self._installer.guarded(lambda: self._install(Edit(removed=free)))
+            self._installer.attempt(lambda: self._install(VersionEdit(removed=free)))
 
-    def _count(self, metas: list[TableMeta]) -> None:
+    def _advance_table_number(self, metas: list[TableMeta]) -> None:
         if metas:
             self._catalog.next_number = metas[-1].number + 1

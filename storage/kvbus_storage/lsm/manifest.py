@@ -16,11 +16,11 @@ from collections.abc import Iterable
 
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import AppendFile, Disk
-from kvbus_storage.format_error import FIX, FormatError, VersionError
+from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
     RECORD_HEAD_BYTES,
-    Edit,
+    VersionEdit,
     check_header,
     decode_edit,
     encode_edit,
@@ -37,7 +37,7 @@ MISSING = "manifest-*"
 
 logger = logging.getLogger(__name__)
 
-_FIX = f"Without the manifest, the set of live tables is unknown. {FIX}"
+_FIX = f"Without the manifest, the set of live tables is unknown. {RECOVERY_ADVICE}"
 
 
 class Manifest:
@@ -52,7 +52,7 @@ class Manifest:
         """The size of the file."""
         return self._file.offset
 
-    def append(self, edit: Edit) -> None:
+    def append(self, edit: VersionEdit) -> None:
         """Append ``edit`` and fsync the file.
 
         Raises:
@@ -61,7 +61,7 @@ class Manifest:
         self._file.append(encode_record(self.number, self._file.offset, encode_edit(edit)))
         self._file.sync()
 
-    def cut_back(self, size_bytes: int) -> None:
+    def truncate(self, size_bytes: int) -> None:
         """Durably truncate the file to ``size_bytes`` after a failed append."""
         self._file.cut_back(size_bytes)
 
@@ -69,7 +69,7 @@ class Manifest:
         self._file.close()
 
 
-def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
+def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
     """Return the current manifest's number and edits, or 0 and an empty list if there is no manifest.
 
     Raises:
@@ -101,7 +101,7 @@ def read_manifest(disk: Disk) -> tuple[int, list[Edit]]:
     return 0, []
 
 
-def write_manifest(disk: Disk, number: int, everything: Edit) -> Manifest:
+def write_manifest(disk: Disk, number: int, everything: VersionEdit) -> Manifest:
     """Create manifest ``number`` with the full state ``everything``, replacing the file of any failed attempt.
 
     Raises:
@@ -121,30 +121,30 @@ def write_manifest(disk: Disk, number: int, everything: Edit) -> Manifest:
     return manifest
 
 
-def make_only(disk: Disk, number: int) -> None:
+def make_current(disk: Disk, number: int) -> None:
     """Make the complete manifest ``number`` current by deleting all others.
 
     Raises:
         OSError: The disk is full or has failed. Either this manifest or the previous one is current.
     """
     disk.sync_folder()
-    for name in manifests_but(disk, number):
+    for name in other_manifests(disk, number):
         disk.remove(name)
     disk.sync_folder()
 
 
-def manifests_but(disk: Disk, number: int) -> list[str]:
+def other_manifests(disk: Disk, number: int) -> list[str]:
     """Return the names of all manifests except ``number``."""
     return [name for name in disk.list() if manifest_number(name) not in (None, number)]
 
 
-def apply_all(edits: Iterable[Edit]) -> Edit:
+def apply_all(edits: Iterable[VersionEdit]) -> VersionEdit:
     """Combine ``edits`` into one edit that describes the state after applying them in order to an empty engine.
 
     Raises:
         FormatError: An edit removes a table that does not exist.
     """
-    whole = Edit(base=1, flushed_lsn=0, guards=[])
+    whole = VersionEdit(base=1, flushed_lsn=0, guards=[])
     tables: dict[int, None] = {}
     for edit in edits:
         whole.added += edit.added
@@ -178,7 +178,7 @@ def _was_being_created(disk: Disk) -> bool:
     return read_record(data, 1, HEADER_BYTES) is None
 
 
-def _read_edits(disk: Disk, number: int) -> list[Edit]:
+def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
     name = manifest_name(number)
     data = disk.read(name)
     try:
@@ -188,7 +188,7 @@ def _read_edits(disk: Disk, number: int) -> list[Edit]:
     except VersionError as error:
         raise ConfigError(f"{name} {error}: a newer kvbus wrote it; start that version") from error
     offset = HEADER_BYTES
-    edits: list[Edit] = []
+    edits: list[VersionEdit] = []
     while (payload := read_record(data, number, offset)) is not None:
         try:
             edits.append(decode_edit(payload))

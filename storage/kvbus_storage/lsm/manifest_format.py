@@ -43,7 +43,7 @@ class AddedTable:
 
 
 @dataclass(slots=True, kw_only=True)
-class Edit:
+class VersionEdit:
     """A version edit, which is an atomic change to the engine's set of live files.
 
     ``hidden`` lists range deletions as ``(table, start, end)``. ``base`` is the oldest live log segment, and
@@ -103,7 +103,7 @@ def read_record(data: bytes, number: int, offset: int) -> bytes | None:
     return payload if crc == _crc(number, offset, payload) else None
 
 
-def encode_edit(edit: Edit) -> bytes:
+def encode_edit(edit: VersionEdit) -> bytes:
     parts: list[bytes] = []
     for added in edit.added:
         meta = added.meta
@@ -131,9 +131,9 @@ def encode_edit(edit: Edit) -> bytes:
     return b"".join(parts)
 
 
-def decode_edit(payload: bytes) -> Edit:
+def decode_edit(payload: bytes) -> VersionEdit:
     """Decode a version edit, or raise ``FormatError`` if it is malformed."""
-    edit = Edit()
+    edit = VersionEdit()
     at = 0
     try:
         while at < len(payload):
@@ -143,7 +143,7 @@ def decode_edit(payload: bytes) -> Edit:
     return edit
 
 
-def _decode_added(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_added(payload: bytes, at: int, edit: VersionEdit) -> int:
     level, run, number, size_bytes, data_bytes, entries, removals, lsn = _TABLE.unpack_from(payload, at)
     (first_key, last_key), at = unpack_full_column(payload, at + _TABLE.size)
     meta = TableMeta(
@@ -160,29 +160,29 @@ def _decode_added(payload: bytes, at: int, edit: Edit) -> int:
     return at
 
 
-def _decode_removed(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_removed(payload: bytes, at: int, edit: VersionEdit) -> int:
     edit.removed.append(_NUMBER.unpack_from(payload, at)[0])
     return at + _NUMBER.size
 
 
-def _decode_hidden(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_hidden(payload: bytes, at: int, edit: VersionEdit) -> int:
     (number,) = _NUMBER.unpack_from(payload, at)
     (start, end), at = unpack_full_column(payload, at + _NUMBER.size)
     edit.hidden.append((number, start, end))
     return at
 
 
-def _decode_guards(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_guards(payload: bytes, at: int, edit: VersionEdit) -> int:
     edit.guards, at = unpack_full_column(payload, at)
     return at
 
 
-def _decode_log(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_log(payload: bytes, at: int, edit: VersionEdit) -> int:
     edit.base, edit.flushed_lsn = _PAIR.unpack_from(payload, at)
     return at + _PAIR.size
 
 
-def _decode_applied(payload: bytes, at: int, edit: Edit) -> int:
+def _decode_applied(payload: bytes, at: int, edit: VersionEdit) -> int:
     group, index = _PAIR.unpack_from(payload, at)
     edit.applied[group] = index
     return at + _PAIR.size

@@ -114,7 +114,7 @@ class Memtables:
             return {}
         taken = dict[bytes, bytes]()
         if self._is_flushed_hot:
-            taken = self.flushed.take_out(most)
+            taken = self.flushed.pop_entries(most)
         else:
             self.flushed.free(most)
         if not self.flushed:

@@ -59,16 +59,16 @@ class Sweeper:
             one_by_one=one_by_one,
         )
 
-    def failed(self, task: SweepTask) -> None:
+    def requeue(self, task: SweepTask) -> None:
         """Queue the task's files for the next sweep."""
         self._catalog.obsolete_files += task.names
 
-    def ended(self, task: SweepTask, *, makes_spares: bool) -> None:
+    def on_done(self, task: SweepTask, *, makes_spares: bool) -> None:
         """Handle the result of :func:`sweep`."""
         if not makes_spares:
             self._log.makes_spares = False
         elif task.spare is not None:
-            self._log.take_spare(task.spare)
+            self._log.adopt_spare(task.spare)
 
 
 def sweep(task: SweepTask) -> bool:

@@ -16,7 +16,7 @@ from kvbus_storage.log.recovery import read_base, recover_log
 from kvbus_storage.lsm.catalog import open_catalog, remove_files
 from kvbus_storage.lsm.engine import LsmEngine, Recovered
 from kvbus_storage.lsm.memtables import Memtables
-from kvbus_storage.lsm.range_deletions import Drop, hidden_by
+from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft
@@ -51,7 +51,7 @@ def open_lsm(
     cache = BlockCache(options.tables_bytes)
     catalog = open_catalog(disk, cache, lambda: read_base(disk))
     replay = _Replay(RecoveredRaft(catalog.applied), options.memtable_bytes)
-    tail = recover_log(disk, catalog.base, replay.take)
+    tail = recover_log(disk, catalog.base, replay.apply_record)
     replay.raft.lost_votes = tail.lost_votes
     catalog.hide(hidden_by(replay.drops, [table.meta for table in catalog.levels.tables()]))
     replay.raft.detect_lost_records()
@@ -59,7 +59,7 @@ def open_lsm(
     catalog.begin()
     recovered = Recovered(
         tail=tail,
-        segments=replay.share_out(tail.segment_sizes),
+        segments=replay.assign_segments(tail.segment_sizes),
         memtables=replay.memtables,
         raft=replay.raft,
         drops=replay.drops,
@@ -91,9 +91,9 @@ class _Replay:
         self._lsn = Lsn(0)
         # The first segment of each memtable except the oldest.
         self._cuts: list[int] = []
-        self.drops: list[Drop] = []
+        self.drops: list[RangeTombstone] = []
 
-    def take(self, record: LogRecord, segment: int) -> None:
+    def apply_record(self, record: LogRecord, segment: int) -> None:
         """Replay one log record.
 
         Raises:
@@ -108,8 +108,8 @@ class _Replay:
         elif record.kind == Kind.PURGE:
             self._records.update(dict.fromkeys(decode_keys(record.payload), REMOVED))
         elif record.kind == Kind.DROP_RANGE:
-            self._drop(Drop(record.lsn, *decode_range(record.payload)))
-        self.raft.take(record, segment)
+            self._drop(RangeTombstone(record.lsn, *decode_range(record.payload)))
+        self.raft.replay(record, segment)
         self._lsn = Lsn(record.lsn)
 
     def _begin(self, segment: int) -> None:
@@ -121,12 +121,12 @@ class _Replay:
             self._cuts.append(segment)
             self._records = {}
 
-    def _drop(self, drop: Drop) -> None:
+    def _drop(self, drop: RangeTombstone) -> None:
         self._records = {key: each for key, each in self._records.items() if not drop.start <= key < drop.end}
         self.memtables.drop(drop.start, drop.end)
         self.drops.append(drop)
 
-    def share_out(self, sizes: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
+    def assign_segments(self, sizes: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
         """Finish the replay, assign each frozen memtable its segments, and return the active memtable's segments."""
         self.memtables.active = Memtable(self._records)
         shares: list[list[tuple[int, int]]] = [[] for _ in range(len(self._cuts) + 1)]

@@ -9,7 +9,7 @@ from kvbus_storage.table.writer import TableMeta
 
 
 @dataclass(frozen=True, slots=True)
-class Drop:
+class RangeTombstone:
     """The deletion of a key range by the log record ``lsn``. It hides those keys in older tables."""
 
     lsn: int
@@ -17,7 +17,7 @@ class Drop:
     end: bytes
 
 
-def hidden_by(drops: Sequence[Drop], metas: Sequence[TableMeta]) -> list[tuple[int, bytes, bytes]]:
+def hidden_by(drops: Sequence[RangeTombstone], metas: Sequence[TableMeta]) -> list[tuple[int, bytes, bytes]]:
     """Return ``(table number, start, end)`` for each older table that a range tombstone in ``drops`` overlaps."""
     return [
         (meta.number, drop.start, drop.end)

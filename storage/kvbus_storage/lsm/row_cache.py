@@ -49,7 +49,7 @@ class RowCache:
         """The approximate memory usage of the cached records."""
         return self._table.memory_bytes
 
-    def keep(self, found: Mapping[bytes, bytes]) -> int:
+    def insert(self, found: Mapping[bytes, bytes]) -> int:
         """Cache records whose keys are in no memtable, and return the memory added.
 
         If ``found`` exceeds the capacity, the excess is not cached.
@@ -72,7 +72,7 @@ class RowCache:
         """Cache records that reads found, or a random sample if the cache is full. Return the memory added."""
         if self.capacity_bytes - self._table.memory_bytes < self.capacity_bytes // _FULL_SHARE:
             found = {key: record for key, record in found.items() if self._draw() < _CHANCE}
-        return self.keep(found) if found else 0
+        return self.insert(found) if found else 0
 
     def admit_one(self, key: bytes, record: bytes) -> int:
         """Apply :meth:`admit` to a single record."""
@@ -86,9 +86,9 @@ class RowCache:
             self.evict(1)
         return grown
 
-    def forget(self, keys: Sequence[bytes]) -> None:
+    def invalidate(self, keys: Sequence[bytes]) -> None:
         """Invalidate ``keys``, because a memtable has newer entries for them."""
-        if self._table.knows_none_of(keys):
+        if self._table.contains_none_of(keys):
             return
         self._table.delete(keys)
         if len(self._order) > 2 * len(self._table) + _AT_ONCE:
@@ -111,6 +111,6 @@ class RowCache:
             return
         # Evict slightly more than the excess, so that not every insertion triggers an eviction.
         down_to_bytes = self.capacity_bytes - self.capacity_bytes // _SPARE_SHARE
-        self._table.forget(self._order, max(_AT_ONCE, _FOR_EACH * added), down_to_bytes)
+        self._table.evict(self._order, max(_AT_ONCE, _FOR_EACH * added), down_to_bytes)
         if self._table.memory_bytes > self._most_bytes:
             self.clear()

@@ -22,7 +22,7 @@ _URGENT = 3
 """The level 0 depth, as a multiple of ``level0_runs``, at which compactions ignore their rate limit."""
 
 
-class Pace:
+class Throttle:
     """The write throttle and the compaction rate limiter.
 
     ``rest_seconds`` is the time that writers should pause after a commit. While ``is_gentle`` is true, the worker uses
@@ -36,7 +36,7 @@ class Pace:
         self.rest_seconds = 0.0
         self.is_gentle = options.sync == "batch"
 
-    def weigh(self, waiting: int, depth: int, share: float = 0.0) -> None:
+    def update(self, waiting: int, depth: int, share: float = 0.0) -> None:
         """Recompute the writers' pause from the number of ``waiting`` memtables and the ``depth`` of level 0.
 
         The pause roughly doubles with each additional memtable, and with each additional ``level0_runs`` runs.
@@ -46,24 +46,24 @@ class Pace:
         is_behind = waiting > 1 or depth > self._options.level0_runs
         self.is_gentle = self._options.sync == "batch" and not is_behind
         self.rest_seconds = max(
-            _rest(waiting - _WAITING),
-            _rest(depth / self._options.level0_runs - _DEEP),
+            _pause_seconds(waiting - _WAITING),
+            _pause_seconds(depth / self._options.level0_runs - _DEEP),
             _LAST_REST_SECONDS * (min(share, 1) - _MOSTLY_FULL) / (1 - _MOSTLY_FULL),
         )
 
-    def compacts(self, read_bytes: int) -> None:
+    def charge_compaction(self, read_bytes: int) -> None:
         """Charge a new compaction's ``read_bytes`` against the rate limit."""
         self._rests_until = self._clock() + read_bytes / self._options.compaction_bytes_s
 
-    def found_no_space(self) -> None:
+    def delay_jobs(self) -> None:
         """Delay the next job, because a job found the disk full."""
         self._retry_at = self._clock() + _RETRY_SECONDS
 
-    def put_off_compactions(self) -> None:
+    def delay_compactions(self) -> None:
         """Delay the next compaction, because a compaction found the disk full."""
         self._put_off_until = self._clock() + _PUT_OFF_SECONDS
 
-    def call_for_compactions(self) -> None:
+    def resume_compactions(self) -> None:
         """Allow the next compaction to start even though the last one found the disk full."""
         self._put_off_until = 0.0
 
@@ -81,6 +81,6 @@ class Pace:
         return is_time and now >= self._put_off_until
 
 
-def _rest(too_many: float) -> float:
+def _pause_seconds(too_many: float) -> float:
     """Return the pause in seconds for a backlog that is ``too_many`` above its threshold, or 0 if it is not above."""
     return min(_REST_SECONDS * (2 ** min(max(too_many, 0), _DOUBLINGS) - 1), _LONGEST_REST_SECONDS)

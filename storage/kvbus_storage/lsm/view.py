@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from kvbus.core.types import Lsn
-from kvbus_storage.lsm.levels import Levels, Probes
+from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.lsm.merge import Chunk, merge
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.tombstone import REMOVED
@@ -17,7 +17,7 @@ class View:
     ``probes`` collects the Bloom filter statistics of its reads.
     """
 
-    def __init__(self, lsn: Lsn, memtables: Sequence[Memtable], levels: Levels, probes: Probes) -> None:
+    def __init__(self, lsn: Lsn, memtables: Sequence[Memtable], levels: Levels, probes: FilterStats) -> None:
         self.lsn = lsn
         self._memtables = tuple(memtables)
         self._levels = levels

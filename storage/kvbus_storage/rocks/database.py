@@ -27,7 +27,7 @@ from rocksdict import (
 
 from kvbus.errors import CorruptionError, KvbusError
 from kvbus_storage.options import EngineOptions
-from kvbus_storage.rocks.failures import translated, translating, translating_writes
+from kvbus_storage.rocks.failures import translate_error, translating, translating_writes
 from kvbus_storage.rocks.torn_log import ends_torn
 
 logger = logging.getLogger(__name__)
@@ -72,14 +72,14 @@ class Database:
         try:
             return cast("bytes | None", self._data.get(key))
         except Exception as error:
-            raise translated(error, self.folder) from error
+            raise translate_error(error, self.folder) from error
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         try:
             return cast("list[bytes | None]", self._data.get(list(keys)))
         except Exception as error:
-            raise translated(error, self.folder) from error
+            raise translate_error(error, self.folder) from error
 
     def rows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
@@ -93,12 +93,12 @@ class Database:
         with translating(self.folder):
             return DatabaseView(self._data.iter(), self.folder)
 
-    def note(self, key: bytes) -> bytes | None:
+    def get_metadata(self, key: bytes) -> bytes | None:
         """Return the metadata value at ``key``, or None."""
         with translating(self.folder):
             return cast("bytes | None", self._node.get(key))
 
-    def notes(self) -> Iterator[tuple[bytes, bytes]]:
+    def scan_metadata(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all metadata entries in key order."""
         with translating(self.folder):
             return DatabaseView(self._node.iter(), self.folder).rows(b"", None)
@@ -144,12 +144,12 @@ class Database:
             self._compaction = Thread(target=self._compact, name="rocks-compaction")
             self._compaction.start()
 
-    def count(self, name: str) -> int:
+    def total_property(self, name: str) -> int:
         """Return the sum of the property ``rocksdb.NAME`` over both column families."""
         both = (self._data.property_int_value(f"rocksdb.{name}"), self._node.property_int_value(f"rocksdb.{name}"))
         return sum(value or 0 for value in both)
 
-    def count_data(self, name: str) -> int:
+    def data_property(self, name: str) -> int:
         """Return the property ``rocksdb.NAME`` of the data column family, or of a resource that both families share."""
         return self._data.property_int_value(f"rocksdb.{name}") or 0
 

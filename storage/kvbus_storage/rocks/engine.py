@@ -44,7 +44,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         changes = self._log.changes
         if key in changes:
             return changes[key]
@@ -57,7 +57,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         changes = self._log.changes
         try:
             if not changes:
@@ -71,7 +71,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
     def explain(self, key: bytes) -> ReadPath:
         """Report ``hit`` if ``key`` has an uncommitted change. RocksDB does not expose its own read path."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return ReadPath(memtable="hit" if key in self._log.changes else "unknown", blooms=[], sstables=[])
 
     def apply(
@@ -86,14 +86,14 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
         self._log.store(keys, records)
-        return self._log.count()
+        return self._log.assign_lsn()
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
         """Delete ``keys`` and queue the deletion."""
         self._log.check_writable()
         self._log.store(keys, [None] * len(keys))
         self._log.removals += len(keys)
-        return self._log.count()
+        return self._log.assign_lsn()
 
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
@@ -102,13 +102,13 @@ class RocksEngine(LoggedEngine[RocksJournal]):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
-            self._log.refuse()
-        return _laid_over(self._log.changes, self._database.rows(start, end), start, end)
+            self._log.raise_not_running()
+        return _overlay(self._log.changes, self._database.rows(start, end), start, end)
 
     def snapshot(self) -> RocksSnapshot:
         """Return a point-in-time snapshot. This copies the uncommitted changes."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         return RocksSnapshot(self._log.applied_lsn, dict(self._log.changes), self._database.view())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
@@ -144,7 +144,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
     def compact(self) -> None:
         """Start a manual compaction of all data in a separate thread."""
         if not self._log.running:
-            self._log.refuse()
+            self._log.raise_not_running()
         self._database.compact()
 
     def stats(self) -> dict[str, int]:
@@ -157,27 +157,27 @@ class RocksEngine(LoggedEngine[RocksJournal]):
             return self._log.stats()
         log_bytes = [size for name, size in self._files() if name.endswith(".log")]
         tables = database.tables()
-        memtable_bytes = database.count("cur-size-all-mem-tables")
-        cache_bytes = database.count_data("block-cache-usage")
+        memtable_bytes = database.total_property("cur-size-all-mem-tables")
+        cache_bytes = database.data_property("block-cache-usage")
         found = {
-            "keys": database.count_data("estimate-num-keys"),
+            "keys": database.data_property("estimate-num-keys"),
             "memtable_bytes": memtable_bytes,
-            "memory_bytes": memtable_bytes + cache_bytes + database.count("estimate-table-readers-mem"),
+            "memory_bytes": memtable_bytes + cache_bytes + database.total_property("estimate-table-readers-mem"),
             "log_bytes": sum(log_bytes),
             "log_segments": len(log_bytes),
             "tables": len(tables),
             "table_bytes": sum(size for _, size in tables),
-            "level0_depth": database.count_data("num-files-at-level0"),
+            "level0_depth": database.data_property("num-files-at-level0"),
             **{
                 f"level{number}_bytes": sum(size for level, size in tables if level == number)
                 for number in range(max((level for level, _ in tables), default=-1) + 1)
             },
-            "maintenance_failures": database.count_data("background-errors"),
+            "maintenance_failures": database.data_property("background-errors"),
             "cache_bytes": cache_bytes,
-            "frozen_memtables": database.count("num-immutable-mem-table"),
+            "frozen_memtables": database.total_property("num-immutable-mem-table"),
             "compacting_all": int(database.is_compacting),
-            "running_flushes": database.count("num-running-flushes"),
-            "running_compactions": database.count("num-running-compactions"),
+            "running_flushes": database.total_property("num-running-flushes"),
+            "running_compactions": database.total_property("num-running-compactions"),
         }
         return found | self._log.stats()
 
@@ -214,14 +214,14 @@ class RocksSnapshot:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
         rows = iter(()) if self._view is None else self._view.rows(start, end)
-        return _laid_over(self._changes, rows, start, end)
+        return _overlay(self._changes, rows, start, end)
 
     def close(self) -> None:
         """Release the view and the copied changes."""
         self._changes, self._view = dict[bytes, bytes | None](), None
 
 
-def _laid_over(
+def _overlay(
     changes: Changes, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Overlay the current ``changes`` in the key range on ``rows``, which must cover the same range."""

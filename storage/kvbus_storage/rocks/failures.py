@@ -17,7 +17,7 @@ _DAMAGED = "Corruption: "
 _PLACE = compile_pattern(r"(?P<text>.*?) in (?P<path>\S+)(?: offset (?P<offset>\d+))?")
 
 
-def translated(error: Exception, folder: str) -> Exception:
+def translate_error(error: Exception, folder: str) -> Exception:
     """Classify an error of the database in ``folder`` as a full disk, corruption or an I/O error.
 
     RocksDB resumes writes automatically only after ENOSPC. Every other disk error is fatal, even an exceeded quota.
@@ -36,11 +36,11 @@ def translated(error: Exception, folder: str) -> Exception:
 
 @contextmanager
 def translating(folder: str) -> Generator[None]:
-    """Convert the binding's exceptions with :func:`translated`."""
+    """Convert the binding's exceptions with :func:`translate_error`."""
     try:
         yield
     except Exception as error:
-        raise translated(error, folder) from error
+        raise translate_error(error, folder) from error
 
 
 @contextmanager

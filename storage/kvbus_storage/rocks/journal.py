@@ -13,7 +13,7 @@ from kvbus.core.types import Lsn
 from kvbus.errors import CorruptionError
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.log.format import VOTES, Kind
+from kvbus_storage.log.format import RAFT_KINDS, Kind
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import do_nothing
 from kvbus_storage.rocks.database import Database
@@ -39,11 +39,11 @@ class RocksJournal(EngineState):
         clock: Callable[[], float],
         on_sync: Callable[[float], None] | None,
     ) -> None:
-        last = Lsn(int.from_bytes(database.note(_LSN_KEY) or b"", "little"))
+        last = Lsn(int.from_bytes(database.get_metadata(_LSN_KEY) or b"", "little"))
         super().__init__(options, last, clock=clock, on_sync=on_sync)
         self._database = database
         try:
-            self.raft = RaftStore(pair for pair in database.notes() if len(pair[0]) == KEY_BYTES)
+            self.raft = RaftStore(pair for pair in database.scan_metadata() if len(pair[0]) == KEY_BYTES)
         except FormatError as error:
             raise CorruptionError(str(error), database.folder, 0) from error
         # Uncommitted changes, which reads check before the database. None marks a deleted key.
@@ -68,7 +68,7 @@ class RocksJournal(EngineState):
         self.changes.update(zip(keys, records, strict=True))
         return do_nothing
 
-    def count(self) -> Lsn:
+    def assign_lsn(self) -> Lsn:
         """Assign the next LSN to the staged batch."""
         self.applied_lsn = Lsn(self.applied_lsn + 1)
         return self.applied_lsn
@@ -77,8 +77,8 @@ class RocksJournal(EngineState):
         """Queue the change that a Raft log record describes. ``undo`` reverts it in memory."""
         self.raft.touch(kind, payload)
         self._undos.append(undo)
-        self._votes |= kind in VOTES
-        return self.count()
+        self._votes |= kind in RAFT_KINDS
+        return self.assign_lsn()
 
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``.
@@ -88,11 +88,11 @@ class RocksJournal(EngineState):
             OSError: A write or an fsync failed. This is fatal.
         """
         if not self.running:
-            self.refuse()
+            self.raise_not_running()
         if self.applied_lsn > self.last_lsn:
             self._write(None)
         else:
-            self.look_for_space(self._has_space)
+            self.probe_free_space(self._has_space)
         if self.last_lsn > self.synced_lsn and (self._votes or self.is_sync_due()):
             self._sync()
         return self.durable_lsn
@@ -105,7 +105,7 @@ class RocksJournal(EngineState):
         """
         self.check_writable()
         self.commit()
-        lsn = self.count()
+        lsn = self.assign_lsn()
         self._write((start, end))
         self.commit()
         return lsn
@@ -115,7 +115,7 @@ class RocksJournal(EngineState):
         try:
             self._database.flush()
         except OSError as error:
-            self.survive(error)
+            self.handle_write_error(error)
             return False
         self._unflushed_since = None
         self.removals = 0
@@ -137,9 +137,9 @@ class RocksJournal(EngineState):
         try:
             self._database.write(self.changes, notes, dropped)
         except OSError as error:
-            self.survive(error)
-            self._take_back()
-            raise self.refusal() from error
+            self.handle_write_error(error)
+            self._roll_back()
+            raise self.read_only_error() from error
         self.raft.written()
         self.changes.clear()
         self._undos.clear()
@@ -148,11 +148,11 @@ class RocksJournal(EngineState):
         if self._unflushed_since is None:
             self._unflushed_since = self._clock()
 
-    def _take_back(self) -> None:
+    def _roll_back(self) -> None:
         for undo in reversed(self._undos):
             undo()
         self._undos.clear()
-        self.raft.taken_back()
+        self.raft.rolled_back()
         self.changes.clear()
         self._failed_batches += self.applied_lsn - self.last_lsn
         self.applied_lsn = self.last_lsn
@@ -162,7 +162,7 @@ class RocksJournal(EngineState):
         try:
             self._database.write({}, {_LSN_KEY: self.last_lsn.to_bytes(8, "little")})
         except OSError as error:
-            self.survive(error)
+            self.handle_write_error(error)
             return False
         return True
 

@@ -11,8 +11,8 @@ from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk, FolderDisk
 from kvbus.ports.engine import EngineSettings, OpenEngine
 from kvbus.ports.worker import Worker
-from kvbus_storage.engine_marker import ROCKS_FOLDER, refuse_log
-from kvbus_storage.format_error import FIX
+from kvbus_storage.engine_marker import ROCKS_FOLDER, reject_commit_log
+from kvbus_storage.format_error import RECOVERY_ADVICE
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.database import open_database
 from kvbus_storage.rocks.engine import RocksEngine
@@ -40,15 +40,15 @@ def open_rocks(
         raise ConfigError(
             'the engine "rocks" needs a real file system directory; set [storage] engine = "lsm" or "memory"'
         )
-    refuse_log(disk)
+    reject_commit_log(disk)
     try:
         database = open_database(Path(disk.root) / ROCKS_FOLDER, options)
         # RocksDB fsyncs its own directory, but not the parent that contains the entry for that directory.
         disk.sync_folder()
         engine = RocksEngine(database, disk, options, clock=clock, on_sync=on_sync)
     except CorruptionError as error:
-        raise CorruptionError(f"{error.message}. {FIX}", error.path, error.offset) from error
-    logger.info("opened at LSN %d with about %d keys", engine.applied_lsn, database.count_data("estimate-num-keys"))
+        raise CorruptionError(f"{error.message}. {RECOVERY_ADVICE}", error.path, error.offset) from error
+    logger.info("opened at LSN %d with about %d keys", engine.applied_lsn, database.data_property("estimate-num-keys"))
     return engine
 
 

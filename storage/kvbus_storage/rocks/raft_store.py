@@ -75,7 +75,7 @@ class RaftStore:
             self._stored[number] = (group.offset + 1, group.last)
         self._touched.clear()
 
-    def taken_back(self) -> None:
+    def rolled_back(self) -> None:
         """Record that the groups have been rolled back to their stored state."""
         self._touched.clear()
 

@@ -35,10 +35,10 @@ def ends_torn(folder: Path) -> bool:
             place = _first_damage(data)
             if place is None:
                 continue
-            if _ends_before(data, place):
+            if _is_followed_by_data(data, place):
                 return False
             is_damaged, begin = True, place + 1
-        if _has_beginning(data, begin):
+        if _has_record_start(data, begin):
             return False
     return is_damaged
 
@@ -55,13 +55,13 @@ def _first_damage(data: bytes) -> int | None:
     return None
 
 
-def _ends_before(data: bytes, place: int) -> bool:
+def _is_followed_by_data(data: bytes, place: int) -> bool:
     """Return whether the corrupt record at ``place`` is followed by more data, judging by its header."""
     end = place + _HEADER_BYTES + _length(data, place)
     return data[place + _HEADER_BYTES - 1] in (_WHOLE, _LAST) and any(data[end:])
 
 
-def _has_beginning(data: bytes, start: int) -> bool:
+def _has_record_start(data: bytes, start: int) -> bool:
     """Return whether a whole record or a first fragment begins at or after ``start``."""
     for found in _BEGINNING.finditer(data, start + _HEADER_BYTES - 1):
         place = found.start() - _HEADER_BYTES + 1

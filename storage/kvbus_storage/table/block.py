@@ -42,7 +42,7 @@ def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     return b"".join((head, key_ends, value_ends, kinds if removals else b"", prefix, *suffixes, *records))
 
 
-class Shape(NamedTuple):
+class BlockLayout(NamedTuple):
     """The key and record lengths and the section offsets of a block. Most blocks of a table share one layout."""
 
     entries: int
@@ -70,7 +70,7 @@ class DataBlock:
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.uses = 0
-        self._shape = _shape(data[:_HEAD_BYTES])
+        self._shape = _layout(data[:_HEAD_BYTES])
 
     @property
     def memory_bytes(self) -> int:
@@ -115,11 +115,11 @@ class DataBlock:
         """Return the keys and their records, including tombstones."""
         data, shape = self.data, self._shape
         count, keys_at = shape.entries, shape.keys_at
-        keys, records_at = _cut(data, keys_at, count, shape.key_bytes, _HEAD_BYTES)
+        keys, records_at = _split_items(data, keys_at, count, shape.key_bytes, _HEAD_BYTES)
         if shape.cut:
             prefix = data[shape.prefix_at : keys_at]
             keys = [prefix + suffix for suffix in keys]
-        records, _ = _cut(data, records_at, count, shape.value_bytes, shape.values_at)
+        records, _ = _split_items(data, records_at, count, shape.value_bytes, shape.values_at)
         if shape.has_removals:
             kinds = data[shape.kinds_at : shape.kinds_at + count]
             records = [REMOVED if kind == _IS_REMOVED else record for kind, record in zip(kinds, records, strict=True)]
@@ -127,12 +127,12 @@ class DataBlock:
 
 
 @lru_cache(maxsize=4096)
-def _shape(head: bytes) -> Shape:
+def _layout(head: bytes) -> BlockLayout:
     count, cut, key_bytes, value_bytes, removals = _HEAD.unpack(head)
     values_at = _HEAD_BYTES if key_bytes != _UNEVEN else _HEAD_BYTES + _END_BYTES * count
     kinds_at = values_at if value_bytes != _UNEVEN else values_at + _END_BYTES * count
     prefix_at = kinds_at + count if removals else kinds_at
-    return Shape(
+    return BlockLayout(
         count, cut, key_bytes, value_bytes, removals > 0, values_at, kinds_at, prefix_at, keys_at=prefix_at + cut
     )
 
@@ -179,7 +179,7 @@ def _search(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> in
     return -1
 
 
-def _cut(data: bytes, start: int, count: int, length: int, ends_at: int) -> tuple[list[bytes], int]:
+def _split_items(data: bytes, start: int, count: int, length: int, ends_at: int) -> tuple[list[bytes], int]:
     """Return the ``count`` items that begin at offset ``start``, and the offset just past them."""
     if length != _UNEVEN:
         return list(_items(count, length).unpack_from(data, start)), start + count * length

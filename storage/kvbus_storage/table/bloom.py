@@ -13,7 +13,7 @@ from itertools import repeat
 from mmh3 import hash128
 from rbloom import Bloom
 
-BITS_A_KEY = 10
+BITS_PER_KEY = 10
 PROBES_BYTES, _MOST_PROBES = 8, 64
 _FALSE_POSITIVE_RATE = 0.0082
 """The optimal false positive rate for ten bits per key, which is ``0.6185 ** 10``."""

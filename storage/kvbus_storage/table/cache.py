@@ -81,12 +81,12 @@ class BlockCache:
             # If many consecutive blocks have had hits, evict one anyway instead of cycling through the whole queue.
             may_spare = spared < _MOST_SPARED
             if self._small and (self._small_bytes * _SMALL_SHARE > self._budget_bytes or not self._main):
-                goes = self._leave_small(may_spare)
+                goes = self._evict_from_small(may_spare)
             else:
-                goes = self._leave_main(may_spare)
+                goes = self._evict_from_main(may_spare)
             spared = 0 if goes else spared + 1
 
-    def _leave_small(self, may_spare: bool) -> bool:
+    def _evict_from_small(self, may_spare: bool) -> bool:
         """Evict or promote the oldest block of the small queue, and return whether it was evicted."""
         queued = self._small.popleft()
         block = queued[0]
@@ -97,13 +97,13 @@ class BlockCache:
             self._main.append(queued)
             self._main_bytes += size
             return False
-        _take_out(queued)
+        _uncache(queued)
         self._ghosts[queued[3]] = None
         if len(self._ghosts) > len(self):
             del self._ghosts[next(iter(self._ghosts))]
         return True
 
-    def _leave_main(self, may_spare: bool) -> bool:
+    def _evict_from_main(self, may_spare: bool) -> bool:
         """Evict or reinsert the oldest block of the main queue, and return whether it was evicted."""
         queued = self._main.popleft()
         block = queued[0]
@@ -112,11 +112,11 @@ class BlockCache:
             self._main.append(queued)
             return False
         self._main_bytes -= block.memory_bytes
-        _take_out(queued)
+        _uncache(queued)
         return True
 
 
-def _take_out(queued: Queued) -> None:
+def _uncache(queued: Queued) -> None:
     _, table, index, _ = queued
     blocks = table()
     if blocks is not None:

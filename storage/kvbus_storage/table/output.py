@@ -48,11 +48,11 @@ def write_tables(disk: Disk, chunks: Iterable[Chunk], plan: OutputPlan) -> list[
     try:
         for keys, records in chunks:
             output.add(keys, records)
-        output.cut()
+        output.finish_table()
         if output.tables:
             disk.sync_folder()
     except (OSError, CorruptionError):
-        output.take_back()
+        output.remove_output()
         raise
     finally:
         output.close()
@@ -72,7 +72,7 @@ class _Output:
         begin = 0
         while begin < len(keys):
             if self._writer is not None and self._is_complete(keys[begin]):
-                self.cut()
+                self.finish_table()
             if self._writer is None:
                 self._open(keys[begin])
             end = len(keys) if self._guard is None else bisect_left(keys, self._guard, begin)
@@ -80,12 +80,12 @@ class _Output:
             self._writer.add(keys[begin:end], records[begin:end])
             begin = end
 
-    def cut(self) -> None:
+    def finish_table(self) -> None:
         if self._writer is not None:
             self.tables.append(self._writer.finish(self._plan.lsn))
             self._writer = None
 
-    def take_back(self) -> None:
+    def remove_output(self) -> None:
         count = len(self.tables) + (self._writer is not None)
         for number in range(self._plan.first_number, self._plan.first_number + count):
             with suppress(OSError):

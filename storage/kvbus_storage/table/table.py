@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
-from kvbus_storage.format_error import FIX, FormatError, VersionError
+from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
 from kvbus_storage.table.block import DataBlock
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.cache import BlockCache, Blocks
@@ -198,7 +198,7 @@ class DamagedTable(Table):
 
     def __init__(self, file: ReadFile, meta: TableMeta, cache: BlockCache, damage: CorruptionError) -> None:
         super().__init__(file, meta, Filter.of_hashes([]), encode_index(b"", b"", [], []), 0, cache)
-        self.bloom = _Anything()
+        self.bloom = _MatchAllFilter()
         # A raised exception keeps its stack frames and their variables alive, so each read raises a copy.
         self._damage = copy(damage)
 
@@ -219,7 +219,7 @@ class DamagedTable(Table):
         raise copy(self._damage)
 
 
-class _Anything:
+class _MatchAllFilter:
     """A filter that matches every key."""
 
     def __contains__(self, hashed: object) -> bool:
@@ -241,7 +241,7 @@ def open_table(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
         raise
 
 
-def open_table_or_damage(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
+def open_table_or_placeholder(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:
     """Open the table that ``meta`` describes, or return a placeholder if it is corrupt.
 
     Raises:
@@ -266,9 +266,9 @@ def _open_file(disk: Disk, meta: TableMeta) -> ReadFile:
     try:
         return disk.open(name)
     except FileNotFoundError as error:
-        raise CorruptionError(f"the table is missing. {FIX}", name, 0) from error
+        raise CorruptionError(f"the table is missing. {RECOVERY_ADVICE}", name, 0) from error
     except CorruptionError as error:
-        raise CorruptionError(f"{error.message}. {FIX}", name, 0) from error
+        raise CorruptionError(f"{error.message}. {RECOVERY_ADVICE}", name, 0) from error
 
 
 def _read_table(file: ReadFile, meta: TableMeta, cache: BlockCache) -> Table:

@@ -42,7 +42,7 @@ class LogVerification:
         last = self._there[-1]
         # A base segment other than segment 1 had a complete header before it became the base.
         may_be_unborn = last > self._base or self._base == 1
-        unborn = last if may_be_unborn and self._is_unborn(last) else None
+        unborn = last if may_be_unborn and self._was_being_created(last) else None
         if unborn is not None:
             last -= 1
         expected = self._base
@@ -68,7 +68,7 @@ class LogVerification:
                 pass
             if not scan.damage and scan.last_lsn is not None:
                 self._before = scan.end, scan.last_lsn
-            return Findings(_told(scan), in_order(scan.damage), scan.notes)
+            return Findings(_summary(scan), in_order(scan.damage), scan.notes)
 
         return checked(self._folder, segment_name(number), _KIND, check)
 
@@ -87,7 +87,7 @@ class LogVerification:
             # The error appears in the report for that segment.
             return None
 
-    def _is_unborn(self, number: int) -> bool:
+    def _was_being_created(self, number: int) -> bool:
         try:
             file = self._folder.open(segment_name(number))
         except OSError:
@@ -109,7 +109,7 @@ def _gap(first: int, last: int) -> FileReport:
     return missing(names, _KIND, "the log continues after it")
 
 
-def _told(scan: SegmentScan) -> str:
+def _summary(scan: SegmentScan) -> str:
     lsns = "" if scan.first_lsn is None else f", LSN {scan.first_lsn} to {scan.last_lsn}"
     ending = "" if scan.damage else ", sealed" if scan.is_sealed else ", not sealed"
     return f"{counted(scan.count, 'record')}{lsns}{ending}"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kvbus.core.key_format import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
-from kvbus_storage.lsm.manifest_format import VERSION, AddedTable, Edit
+from kvbus_storage.lsm.manifest_format import VERSION, AddedTable, VersionEdit
 from kvbus_storage.tools.manifest_scan import ManifestScan, PlacedEdit
 from kvbus_storage.tools.record_contents import range_text
 from kvbus_storage.tools.reports import counted, in_order
@@ -58,12 +58,12 @@ def _ending(scan: ManifestScan, size_bytes: int) -> str:
 def _changes(of: str, edits: list[PlacedEdit], limit: int) -> Listing:
     listing = Listing(of=of, columns=("edit at", "change"), prose=("change",), limit=limit)
     for placed in edits:
-        for words in _words(placed.edit):
+        for words in _describe_edit(placed.edit):
             listing.add(placed.offset, words)
     return listing
 
 
-def _words(edit: Edit) -> Iterator[str]:
+def _describe_edit(edit: VersionEdit) -> Iterator[str]:
     for added in edit.added:
         meta = added.meta
         entries = counted(meta.entries, "entry", "entries")
@@ -91,7 +91,7 @@ def _span(added: AddedTable) -> str:
     return f"{engine_key_text(first, _KEY_CHARACTERS)} to {engine_key_text(last, _KEY_CHARACTERS)}"
 
 
-def _tables(whole: Edit, limit: int) -> Listing:
+def _tables(whole: VersionEdit, limit: int) -> Listing:
     listing = Listing(of="tables that count", columns=_TABLE_COLUMNS, keys=("keys",), limit=limit)
     for added in sorted(whole.added, key=lambda each: (each.level, -each.run, each.meta.first_key)):
         meta = added.meta
@@ -101,7 +101,7 @@ def _tables(whole: Edit, limit: int) -> Listing:
     return listing
 
 
-def _hidden(whole: Edit, limit: int) -> Listing:
+def _hidden(whole: VersionEdit, limit: int) -> Listing:
     listing = Listing(of="hidden ranges", columns=("table", "keys"), prose=("keys",), limit=limit)
     for number, start, end in whole.hidden:
         listing.add(number, range_text(start, end))

@@ -14,7 +14,7 @@ from kvbus_storage.lsm.manifest import apply_all
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
     RECORD_HEAD_BYTES,
-    Edit,
+    VersionEdit,
     check_header,
     decode_edit,
     manifest_number,
@@ -29,7 +29,7 @@ class PlacedEdit(NamedTuple):
 
     offset: int
     size_bytes: int
-    edit: Edit
+    edit: VersionEdit
 
 
 class ManifestScan:
@@ -53,7 +53,7 @@ class ManifestScan:
         self._check_header(name)
         self._read()
         self.is_whole = not self.damage
-        self.whole = self._made()
+        self.whole = self._combine_edits()
 
     def _check_header(self, name: str) -> None:
         named = manifest_number(name)
@@ -75,9 +75,9 @@ class ManifestScan:
         if not self.edits:
             self.damage.append(Damage(self.end, "the first record fails its check"))
         if self.end < len(self._data):
-            self._judge_tail()
+            self._check_tail()
 
-    def _judge_tail(self) -> None:
+    def _check_tail(self) -> None:
         offset, end = self.end + 1, self.end
         while offset < len(self._data):
             placed = self._edit_at(offset)
@@ -100,20 +100,20 @@ class ManifestScan:
             edit = decode_edit(payload)
         except FormatError as error:
             self.damage.append(Damage(offset, f"the record {error}"))
-            edit = Edit()
+            edit = VersionEdit()
         return PlacedEdit(offset, RECORD_HEAD_BYTES + len(payload), edit)
 
-    def _made(self) -> Edit | None:
+    def _combine_edits(self) -> VersionEdit | None:
         edits = [placed.edit for placed in self.edits]
         if not edits:
             return None
         try:
             return apply_all(edits)
         except FormatError as error:
-            self.damage.append(Damage(self._first_misfit(edits), f"the edit {error}"))
+            self.damage.append(Damage(self._first_invalid_edit(edits), f"the edit {error}"))
             return None
 
-    def _first_misfit(self, edits: list[Edit]) -> int:
+    def _first_invalid_edit(self, edits: list[VersionEdit]) -> int:
         for placed, known in zip(self.edits, accumulate([edit] for edit in edits), strict=True):
             try:
                 apply_all(known)

@@ -32,8 +32,8 @@ class Contents(NamedTuple):
     """
 
     keys: Sequence[bytes]
-    standing: Sequence[Cell]
-    words: str
+    sizes: Sequence[Cell]
+    summary: str
 
 
 def kind_name(kind: int) -> str:

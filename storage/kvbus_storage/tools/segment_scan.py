@@ -121,9 +121,9 @@ class SegmentScan:
         elif is_zero(self._file, self.end):
             self.ending = f"at byte {self.end}, {seal}; {self._file.size - self.end} bytes of zeros follow"
         else:
-            self._judge_tail(seal)
+            self._check_tail(seal)
 
-    def _judge_tail(self, seal: str) -> None:
+    def _check_tail(self, seal: str) -> None:
         proof = next((record for record in self.strays() if record.synced > self.end), None)
         if proof is not None:
             self._damage_at_end(f"the record fails its check, and the one at byte {proof.offset} says it was durable")

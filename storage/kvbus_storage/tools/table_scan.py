@@ -33,7 +33,7 @@ from kvbus_storage.table.writer import TableMeta
 from kvbus_storage.tombstone import REMOVED
 
 _KEY_CHARACTERS = 40
-_WAYS = {way.value: way.name.lower() for way in StoredAs}
+_COMPRESSION_NAMES = {way.value: way.name.lower() for way in StoredAs}
 
 Part = TypeVar("Part")
 
@@ -103,7 +103,7 @@ class TableScan:
                 self._check_keys(self.index, block, low)
                 entries += len(block.keys)
                 removals += block.removals
-                denied += self._denied(block.keys)
+                denied += self._count_false_negatives(block.keys)
             low = self.index.separators[number]
         if denied:
             self.damage.append(Damage(self.footer.filter_offset, f"the filter omits {denied} of the table's keys"))
@@ -176,7 +176,7 @@ class TableScan:
         except FormatError as error:
             self.damage.append(Damage(begin, f"block {number} {error}"))
             return Block(number, begin, end - begin, "damaged", 0, (), ())
-        return Block(number, begin, end - begin, _WAYS[stored_as(data)], len(block), keys, records)
+        return Block(number, begin, end - begin, _COMPRESSION_NAMES[stored_as(data)], len(block), keys, records)
 
     def _check_keys(self, index: Index, block: Block, low: bytes | None) -> None:
         keys, number = block.keys, block.number
@@ -190,7 +190,7 @@ class TableScan:
         if number == len(index.separators) - 1 and keys[-1] != index.last_key:
             self._at_block(block, "its last key is not the one in the index")
 
-    def _denied(self, keys: Sequence[bytes]) -> int:
+    def _count_false_negatives(self, keys: Sequence[bytes]) -> int:
         if self.bloom is None:
             return 0
         bloom = self.bloom.bloom

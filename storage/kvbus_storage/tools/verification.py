@@ -16,7 +16,7 @@ from kvbus.ports.disk import Folder, ReadFile
 from kvbus.ports.engine_tools import Damage, FileReport
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import BASE_BYTES, BASE_NAME, decode_base, segment_number
-from kvbus_storage.lsm.manifest_format import AddedTable, Edit, manifest_name, manifest_number
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, manifest_number
 from kvbus_storage.table.format import table_name, table_number
 from kvbus_storage.tools.log_verification import LogVerification
 from kvbus_storage.tools.manifest_scan import ManifestScan
@@ -40,7 +40,7 @@ class _Verification:
         self._names = folder.list()
         self._manifests = sorted(self._numbers(manifest_number), reverse=True)
         self._scan: ManifestScan | None = None
-        self._whole: Edit | None = None
+        self._whole: VersionEdit | None = None
         self._base: int | None = None
 
     def reports(self) -> Iterator[FileReport]:
@@ -51,7 +51,7 @@ class _Verification:
         for name in self._names:
             if name.endswith(".tmp"):
                 yield leftover(self._folder, name, "temporary", "from an interrupted write; will be overwritten")
-            elif not _is_engines(name):
+            elif not _is_engine_file(name):
                 size_bytes = size_of(self._folder, name)
                 yield FileReport(name=name, kind="other", state="other", size_bytes=size_bytes, holds="")
 
@@ -162,7 +162,7 @@ def _overlaps(added: list[AddedTable]) -> list[Damage]:
     return found
 
 
-def _is_engines(name: str) -> bool:
+def _is_engine_file(name: str) -> bool:
     return name == BASE_NAME or any(
         number_of(name) is not None for number_of in (manifest_number, table_number, segment_number)
     )

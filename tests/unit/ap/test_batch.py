@@ -11,7 +11,7 @@ from kvbus.core.locator import Located
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEFAULT_OPTIONS, RequestColumns
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus_modes.ap.batch import LINGER_SECONDS, Batch, Verdict
+from kvbus_modes.ap.batch import LINGER_SECONDS, Batch, QuorumState
 from kvbus_modes.ap.coordinator.reads import ReadBatch
 
 NODES = tuple(NodeIndex(i) for i in range(3))
@@ -36,20 +36,20 @@ def test_quorum_state_follows_from_received_and_pending_responses(
     tally = batch(count, demanded=demanded)
     first: dict[int, bool] = {}
     for node, answered in happenings:
-        took = tally.take_answer(NodeIndex(node)) if answered else tally.take_loss(NodeIndex(node))
+        took = tally.mark_answered(NodeIndex(node)) if answered else tally.mark_lost(NodeIndex(node))
         assert took is (node not in first)
         first.setdefault(node, answered)
         assert tally.answered | tally.awaited | tally.lost == 0b111
         assert tally.answered.bit_count() + tally.awaited.bit_count() + tally.lost.bit_count() == 3
     answers = sum(first.values())
     if answers >= count:
-        expected = Verdict.MET
+        expected = QuorumState.MET
     elif demanded:
-        expected = Verdict.WAIT if answers + 3 - len(first) >= count else Verdict.SHORT
+        expected = QuorumState.WAIT if answers + 3 - len(first) >= count else QuorumState.SHORT
     else:
         waiting = [node for node in range(3) if node not in first and responsive >> node & 1]
-        expected = Verdict.WAIT if waiting else Verdict.SHORT
-    assert tally.verdict(responsive) is expected
+        expected = QuorumState.WAIT if waiting else QuorumState.SHORT
+    assert tally.quorum_state(responsive) is expected
 
 
 def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
@@ -85,8 +85,8 @@ def test_a_retired_read_keeps_neither_operations_nor_records() -> None:
     read = ReadBatch(BatchId(1), located, Requirement(((0b111, 2),), False), 10.0, keyspace=Keyspace(name="default"))
     read.awaited = 0b111
     strange: list[list[bytes | None]] = [[], [None, None], [b"no record"]]
-    assert not any(read.take_records(NODES[1], records) for records in strange)
-    assert read.take_records(NODES[1], [None])
+    assert not any(read.add_response(NODES[1], records) for records in strange)
+    assert read.add_response(NODES[1], [None])
     read.retire(10.1)
     assert (read.columns.keys, read.keys, read.answers) == ([], [], {})
-    assert read.take_answer(NODES[2])
+    assert read.mark_answered(NODES[2])

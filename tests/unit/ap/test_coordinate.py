@@ -7,7 +7,7 @@ import pytest
 from kvbus.errors import BadRequest, TooManySiblings
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, VECTOR_OF_ONE, Context, Dot, join_all
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record, spans
-from kvbus_modes.ap.versions.siblings import EpochLease, EpochsUsedUp, coordinate, merge, read
+from kvbus_modes.ap.versions.siblings import EpochLease, EpochsExhausted, coordinate, merge, read
 
 CAP = 100
 NOW_MS = 1_000
@@ -55,7 +55,7 @@ def test_lease_after_a_restart_does_not_continue_an_earlier_epoch() -> None:
 def test_exhausted_epoch_block_raises_and_issues_no_dot() -> None:
     lease = EpochLease(SX, 5, 5)
     record, context = put(None, lease)
-    with pytest.raises(EpochsUsedUp, match="lease"):
+    with pytest.raises(EpochsExhausted, match="lease"):
         put(None, lease)
     assert lease.next_epoch == 6
     put(record, lease, context)

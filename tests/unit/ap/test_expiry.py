@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from kvbus_modes.ap.versions.context import EMPTY
-from kvbus_modes.ap.versions.expiry import dead_since, first_death, remaining_lives
+from kvbus_modes.ap.versions.expiry import dead_since, earliest_dead_since, remaining_ttls
 from kvbus_modes.ap.versions.record import Sibling, encode_record
 from kvbus_modes.ap.versions.siblings import read
 
@@ -39,8 +39,8 @@ def test_record_is_dead_from_the_time_its_last_version_died(siblings: list[Sibli
 
 def test_earliest_dead_since_is_the_minimum_over_all_records() -> None:
     records = [encode_record([each]) for each in (LIVING, EXPIRED, DELETED)]
-    assert first_death((b"", record) for record in records) == 1000
-    assert first_death([]) == inf
+    assert earliest_dead_since((b"", record) for record in records) == 1000
+    assert earliest_dead_since([]) == inf
 
 
 @pytest.mark.parametrize("newest", [False, True])
@@ -61,6 +61,6 @@ def test_read_reports_the_remaining_ttl_of_each_value(
     siblings: list[Sibling], lives: list[int | None], newest_lives: list[int | None], newest: bool
 ) -> None:
     record = encode_record(siblings)
-    found = remaining_lives(record, 4000, newest)
+    found = remaining_ttls(record, 4000, newest)
     assert found == (newest_lives if newest else lives)
     assert len(found) == len(read(record, 4000, newest)[0])

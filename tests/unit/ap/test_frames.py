@@ -25,19 +25,19 @@ from kvbus_modes.ap.frames import (
     WRITE,
     WRITE_HEAD_BYTES,
     ack_payload,
-    judged_digest,
+    fitting_prefix,
     read_ack,
     read_keys,
     read_records,
     read_scan,
     read_write,
     scan_payload,
-    that_fit,
+    write_digest,
     write_payload,
 )
 from kvbus_modes.ap.versions.context import VECTOR_OF_ONE
-from kvbus_modes.ap.versions.incoming import accept, all_sound
-from kvbus_modes.ap.versions.overwrites import all_usual
+from kvbus_modes.ap.versions.incoming import accept, all_valid
+from kvbus_modes.ap.versions.overwrites import all_simple
 from kvbus_modes.ap.versions.record import decode_record, encode_one
 from kvbus_modes.ap.versions.siblings import merge
 
@@ -79,9 +79,9 @@ def test_writes_round_trip(names: list[bytes]) -> None:
 def test_different_record_lists_have_different_digests(some: list[int | None], others: list[int | None]) -> None:
     had = [[None if which is None else records(4)[which] for which in chosen] for chosen in (some, others)]
     payloads = [write_payload([b"space.k"] * len(had[0]), records(len(had[0]))), b""]
-    assert (judged_digest(payloads[0], had[0]) == judged_digest(payloads[0], had[1])) == (some == others)
-    assert judged_digest(payloads[0], had[0]) != judged_digest(payloads[1], had[0])
-    assert len(judged_digest(payloads[0], had[0])) == len(NO_DIGEST) == WRITE_HEAD_BYTES - HEAD_BYTES
+    assert (write_digest(payloads[0], had[0]) == write_digest(payloads[0], had[1])) == (some == others)
+    assert write_digest(payloads[0], had[0]) != write_digest(payloads[1], had[0])
+    assert len(write_digest(payloads[0], had[0])) == len(NO_DIGEST) == WRITE_HEAD_BYTES - HEAD_BYTES
 
 
 @given(engine_keys)
@@ -166,12 +166,12 @@ def test_record_is_accepted_if_and_only_if_it_is_canonical(
     try:
         decode_record(candidate)
     except ValueError:
-        assert not all_sound([None, candidate])
-        assert not all_usual([PLAIN, candidate, PLAIN])
+        assert not all_valid([None, candidate])
+        assert not all_simple([PLAIN, candidate, PLAIN])
         with pytest.raises(ValueError, match=r"record|sibling|context|dot|bytes"):
             accept(candidate, present)
     else:
-        assert all_sound([candidate, None])
+        assert all_valid([candidate, None])
         assert accept(candidate, present) == (candidate if present is None else merge(candidate, present))
 
 
@@ -181,7 +181,7 @@ def test_record_is_accepted_if_and_only_if_it_is_canonical(
 @example([None, READ_ANSWER_BYTES + 1])
 def test_response_holds_the_records_that_fit_and_at_least_one(sizes: list[int | None]) -> None:
     records = [None if size is None else bytes(size) for size in sizes]
-    fit = that_fit(records)
+    fit = fitting_prefix(records)
     assert fit == records[: len(fit)]
     lengths = [size or 0 for size in sizes]
     assert len(fit) == 1 or sum(lengths[: len(fit)]) <= READ_ANSWER_BYTES

@@ -8,8 +8,8 @@ import pytest
 
 from kvbus_modes.ap.versions import incoming as acceptance
 from kvbus_modes.ap.versions import siblings
-from kvbus_modes.ap.versions.incoming import accept, all_sound, check
-from kvbus_modes.ap.versions.overwrites import overwrite, takes_place
+from kvbus_modes.ap.versions.incoming import accept, all_valid, check
+from kvbus_modes.ap.versions.overwrites import can_replace, overwrite
 from kvbus_modes.ap.versions.record import decode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, read
 
@@ -92,7 +92,7 @@ def test_alternating_coordinators_use_the_fast_paths() -> None:
     for number in range(1, 12):
         present = record
         record, context = coordinate(present, context, b"%d" % number, None, number, leases[number % 3], CAP)
-        assert takes_place(record, present) or acceptance._follows_all(record, present) or number <= 3
+        assert can_replace(record, present) or acceptance._follows_all(record, present) or number <= 3
     assert siblings.joined_vector(record) == context
 
 
@@ -108,7 +108,7 @@ def test_a_corrupt_record_is_rejected_or_merged_by_the_rules(seed: int) -> None:
             try:
                 check(damaged)
             except ValueError:
-                assert not all_sound([None, damaged])
+                assert not all_valid([None, damaged])
                 with pytest.raises(ValueError, match=r".+"):
                     accept(damaged, present)
             else:
@@ -130,6 +130,6 @@ def test_overwrite_uses_the_fast_path_for_any_kind_of_old_record() -> None:
                 records, tokens, others = overwrite([record], [context], [value], expiry_ms, 3, lease)
                 assert not others
                 assert (records[0], tokens[0]) == coordinate(record, context, value, expiry_ms, 3, twin(lease), CAP)
-                assert takes_place(records[0], record)
-                assert takes_place(records[0], None)
+                assert can_replace(records[0], record)
+                assert can_replace(records[0], None)
                 record, context = records[0], tokens[0]

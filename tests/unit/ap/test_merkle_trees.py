@@ -19,7 +19,7 @@ from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.ap.frames import write_payload
 from kvbus_modes.ap.repair import merkle_trees as trees
-from kvbus_modes.ap.repair.merkle_trees import Trees
+from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.replica import tree_changes
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.siblings import EpochLease
@@ -48,7 +48,7 @@ def scanned(replica: Replica, head: bytes) -> Tree:
     return tree
 
 
-def finished(found: Trees, head: bytes) -> Tree:
+def finished(found: MerkleTrees, head: bytes) -> Tree:
     work = found.tree(head)
     while True:
         try:
@@ -63,7 +63,7 @@ def test_tree_tracks_writes_and_removals_during_its_construction(seed: int, monk
     monkeypatch.setattr(trees, "_SLICE_KEYS", 5)
     monkeypatch.setattr(trees, "_SCAN_WORK", 0)
     rng, replica = Random(seed), new_replica()
-    found = Trees(replica)
+    found = MerkleTrees(replica)
 
     def change() -> None:
         keys = [rng.choice(HEADS) + b"%03d" % rng.randrange(100) for _ in range(rng.randrange(8))]
@@ -98,7 +98,7 @@ def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyP
     replica = new_replica()
     write(replica, [HEADS[0] + b"%03d" % number for number in range(100)], [version(b"")] * 100)
     turns = 0
-    for _ in Trees(replica).tree(HEADS[0]):
+    for _ in MerkleTrees(replica).tree(HEADS[0]):
         turns += 1
         write(replica, [HEADS[0] + b"%03d" % number for number in range(100)], [version(b"%d" % turns)] * 100)
     assert turns < 60
@@ -107,7 +107,7 @@ def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyP
 def test_change_tracking_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree_changes, "_MOST_NOTED_BYTES", 100_000)
     replica = new_replica()
-    found = Trees(replica)
+    found = MerkleTrees(replica)
     keys = [head + b"%03d" % number for head in HEADS for number in range(100)]
     write(replica, keys, [version(bytes(1000))] * len(keys))
     for head in HEADS:
@@ -146,7 +146,7 @@ class Rotting:
 def test_partition_is_rescanned_after_a_corrupt_record_is_replaced() -> None:
     engine = Rotting(new_engine())
     replica = Replica(cast("Engine", engine), Metrics(), EpochLease(NodeIndex(0), 1, 2))
-    found = Trees(replica)
+    found = MerkleTrees(replica)
     write(replica, [HEADS[0] + b"k", HEADS[0] + b"l"], [version(b"old")] * 2)
     finished(found, HEADS[0])
     engine.damaged = HEADS[0] + b"k"

@@ -9,7 +9,7 @@ import pytest
 from kvbus.errors import BadRequest
 from kvbus_modes.ap.versions import siblings
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, VECTOR_OF_ONE, Actor, Context, Dot
-from kvbus_modes.ap.versions.overwrites import all_usual, overwrite, takes_place
+from kvbus_modes.ap.versions.overwrites import all_simple, can_replace, overwrite
 from kvbus_modes.ap.versions.record import (
     DOT_BEGIN,
     DOT_END,
@@ -139,7 +139,7 @@ def test_replacement_record_is_canonical_and_supersedes_the_old_one(seed: int) -
         elif random.random() < 0.1:
             record = record[:FLAGS_AT] + bytes([TOMBSTONE]) + record[FLAGS_AT + 1 :]
         for before in (present, None):
-            if takes_place(record, before):
+            if can_replace(record, before):
                 taken += 1
                 decode_record(record)
                 assert before is None or siblings._merge_any(record, before) == record
@@ -159,13 +159,13 @@ def test_column_of_simple_records_is_validated_in_every_byte(seed: int) -> None:
     refused = 0
     for _ in range(2000):
         records = [own_overwrite(random) for _ in range(random.randint(1, 12))]
-        assert all_usual(records)
+        assert all_simple(records)
         damaged = bytearray(random.choice(records))
         damaged[random.randrange(len(damaged))] = random.choice([0, 1, random.randrange(256)])
         for odd in (bytes(damaged), bytes(damaged) + b"x", bytes(damaged)[:-1], some_record(random), b""):
             records[random.randrange(len(records))] = odd
-            refused += not all_usual(records)
-            if all_usual(records):
+            refused += not all_simple(records)
+            if all_simple(records):
                 for record in records:
                     assert decode_record(record)[0].value is not None
     assert refused > 6000

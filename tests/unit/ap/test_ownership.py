@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import finished, joined, lost, taken, wanted
+from kvbus.core.topology.changes import (
+    add_member,
+    finish_moves,
+    force_remove_members,
+    partitions_to_copy,
+    transfer_ownership,
+)
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.replica.ownership import Ownership
 
@@ -17,51 +23,51 @@ def member(name: str) -> Member:
 def grown() -> Topology:
     """Return a topology in which n4 is the target for partitions of the three other nodes."""
     topology = Topology.first(members=[member(f"n{i + 1}") for i in range(3)], partitions=16, replicas=3)
-    topology.renew(joined(topology.state, member("n4"), "v4"))
+    topology.renew(add_member(topology.state, member("n4"), "v4"))
     return topology
 
 
 def test_target_does_not_count_until_it_has_the_previous_owners_data() -> None:
     topology = grown()
-    taker, partition = Ownership(N4, topology), wanted(topology.state, N4)[0]
-    topology.renew(taken(topology.state, N4, [partition]))
-    giver = topology.state.moves[partition].giver
+    taker, partition = Ownership(N4, topology), partitions_to_copy(topology.state, N4)[0]
+    topology.renew(transfer_ownership(topology.state, N4, [partition]))
+    giver = topology.state.moves[partition].source
     taker.renew()
-    assert taker.lacks == {partition: giver}
-    assert taker.refuses_one_of([partition], topology.epoch)
-    taker.has_taken(partition)
-    assert not taker.refuses_one_of([partition], topology.epoch)
-    topology.renew(finished(topology.state, N4, [partition]))
+    assert taker.pending_takeovers == {partition: giver}
+    assert taker.refuses_any([partition], topology.epoch)
+    taker.finish_takeover(partition)
+    assert not taker.refuses_any([partition], topology.epoch)
+    topology.renew(finish_moves(topology.state, N4, [partition]))
     taker.renew()
-    assert not taker.refuses_one_of([partition], topology.epoch)
+    assert not taker.refuses_any([partition], topology.epoch)
 
 
 def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
     topology = grown()
     nodes = [Ownership(NodeIndex(i), topology) for i in range(4)]
-    before, partition = topology.epoch, wanted(topology.state, N4)[0]
-    topology.renew(taken(topology.state, N4, [partition]))
-    giver = topology.state.moves[partition].giver
+    before, partition = topology.epoch, partitions_to_copy(topology.state, N4)[0]
+    topology.renew(transfer_ownership(topology.state, N4, [partition]))
+    giver = topology.state.moves[partition].source
     for node in nodes:
         node.renew()
-    nodes[N4].has_taken(partition)
-    refusing = [i for i, node in enumerate(nodes) if node.refuses_one_of([partition], before)]
+    nodes[N4].finish_takeover(partition)
+    refusing = [i for i, node in enumerate(nodes) if node.refuses_any([partition], before)]
     assert refusing == [giver, N4]
     other = next(each for each in range(16) if each != partition)
-    assert not nodes[0].refuses_one_of([other], before)
+    assert not nodes[0].refuses_any([other], before)
 
 
 def test_no_replica_counts_for_unknown_epochs_or_those_before_a_force_remove() -> None:
     topology = grown()
     node, before = Ownership(NodeIndex(0), topology), topology.epoch
-    assert node.refuses_one_of([0], before + 1)
-    topology.renew(lost(topology.state, "n2"))
-    topology.renew(taken(topology.state, N4, wanted(topology.state, N4)[:1]))
+    assert node.refuses_any([0], before + 1)
+    topology.renew(force_remove_members(topology.state, "n2"))
+    topology.renew(transfer_ownership(topology.state, N4, partitions_to_copy(topology.state, N4)[:1]))
     node.renew()
-    assert node.refuses_one_of(range(16), before)
-    assert not node.refuses_one_of([0], topology.epoch)
+    assert node.refuses_any(range(16), before)
+    assert not node.refuses_any([0], topology.epoch)
 
 
 def test_replica_rejects_requests_from_older_epochs_after_a_restart() -> None:
     topology = grown()
-    assert Ownership(NodeIndex(0), topology).refuses_one_of([0], topology.epoch - 1)
+    assert Ownership(NodeIndex(0), topology).refuses_any([0], topology.epoch - 1)

@@ -79,8 +79,8 @@ def test_peer_response_must_match_the_request() -> None:
     start, end = SPACE.engine_head(1), SPACE.engine_head(3)
     a, b, c = (SPACE.engine_head(1) + name for name in (b"ka", b"kb", b"kc"))
     good = version(b"v")
-    assert Range([a, b, c], [good] * 3, False).answers(start, end, b"k")
-    assert Range([], [], True).answers(start, end, b"k")
+    assert Range([a, b, c], [good] * 3, False).is_valid_for(start, end, b"k")
+    assert Range([], [], True).is_valid_for(start, end, b"k")
     for refused in (
         Range([], [], False),
         Range([b, a], [good] * 2, True),
@@ -91,4 +91,4 @@ def test_peer_response_must_match_the_request() -> None:
         Range([a], [good[:-1]], True),
         Range([SPACE.engine_head(1) + b"k%06d" % n for n in range(ANSWER_WORK + 1)], [good] * (ANSWER_WORK + 1), False),
     ):
-        assert not refused.answers(start, end, b"k")
+        assert not refused.is_valid_for(start, end, b"k")

@@ -57,7 +57,7 @@ class World:
     def living(self) -> list[str]:
         return [process.name for process in self.joined if process.state != "gone"]
 
-    def look(self) -> View:
+    def observe(self) -> View:
         if not self.is_reachable:
             raise Unreachable("nobody listens")
         members = [
@@ -142,9 +142,9 @@ def by_folder(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provider]
         world.deed(partial(world.start, name))
 
     patch.setattr(local, "next_name", lambda place, names: f"n-{len(had)}")
-    patch.setattr(local, "begin_another", begin)
+    patch.setattr(local, "add_node_nowait", begin)
     patch.setattr(local, "start_stopped", lambda place, name: world.deed(partial(world.start, name)))
-    patch.setattr(local, "stop_for_good", lambda place, name: world.deed(partial(world.end, name)))
+    patch.setattr(local, "remove_node", lambda place, name: world.deed(partial(world.end, name)))
     place = SimpleNamespace(nodes=lambda: list(world.running.values()))
     return lambda: LocalProvider(cast("ClusterFolder", place))
 
@@ -168,7 +168,7 @@ def test_a_cluster_grows_and_shrinks_with_its_traffic(
     sizes = []
     for turn in range(140):
         world.traffic = 2.9 if 10 <= turn < 60 else 1.0
-        steps.turn()
+        steps.reconcile()
         world.go_on()
         sizes.append(len(world.living))
     assert (max(sizes), sizes[-1], len(world.running)) == (5, 3, 3)
@@ -188,7 +188,7 @@ def test_restarted_controller_finishes_interrupted_changes(
     for turn in range(500):
         world.traffic = 2.9 if turn % 250 < 125 else 1.0
         try:
-            steps.turn()
+            steps.reconcile()
         except Killed:
             steps = controller(world, new())
         world.go_on()
@@ -206,7 +206,7 @@ def test_cluster_never_shrinks_below_the_replication_factor(
     world = World()
     steps = controller(world, make(world, monkeypatch)(), rules=replace(RULES, min=1, max=2))
     for _ in range(20):
-        decision = steps.turn()
+        decision = steps.reconcile()
         world.go_on()
     assert (decision.cause, len(world.living)) == ("on target", 3)
 
@@ -216,7 +216,7 @@ def test_dry_run_reports_its_decision_and_changes_nothing(monkeypatch: pytest.Mo
     world.traffic = 2.9
     steps = controller(world, by_command(world, monkeypatch)(), said, is_dry=True)
     for _ in range(20):
-        decision = steps.turn()
+        decision = steps.reconcile()
         world.go_on()
     assert (decision.step, decision.cause, said) == (1, "above target", [])
     assert len(world.running) == 3
@@ -225,5 +225,5 @@ def test_dry_run_reports_its_decision_and_changes_nothing(monkeypatch: pytest.Mo
 def test_unreachable_cluster_is_not_scaled(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     world.is_reachable = False
-    decision = controller(world, by_command(world, monkeypatch)()).turn()
+    decision = controller(world, by_command(world, monkeypatch)()).reconcile()
     assert (decision.step, decision.cause, decision.reason) == (0, "failed", "nobody listens")

@@ -52,7 +52,7 @@ def test_adding_a_pod_is_idempotent(server: FakeKubernetes) -> None:
 
 def test_last_pod_is_removed_only_after_it_has_left(server: FakeKubernetes) -> None:
     pods = provider(server)
-    assert pods.leaver(seen(), 3) == "kvbus-3"
+    assert pods.choose_node_to_remove(seen(), 3) == "kvbus-3"
     assert pods.left(seen()) == []
     assert pods.left(seen(2)) == [], "Kubernetes could only end the last one"
     assert pods.left(seen(3)) == ["kvbus-3"]

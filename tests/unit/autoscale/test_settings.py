@@ -13,9 +13,9 @@ import pytest
 from kvbus.autoscale.metrics import AutoscaleMetrics
 from kvbus.autoscale.policy import Decision, Rules, Sample
 from kvbus.autoscale.providers.command import CommandFailed, CommandProvider
-from kvbus.autoscale.providers.local import LocalProvider, claim
+from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
 from kvbus.autoscale.settings import autoscale_settings
-from kvbus.autoscale.view import BusyShares, Member, View, disk_share, read_members
+from kvbus.autoscale.view import Member, UtilisationTracker, View, disk_utilisation, read_members
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, planned_node
 from tests.monitoring import metrics_asked_for
@@ -117,11 +117,11 @@ def test_name_of_a_former_member_is_not_reused_after_folder_deletion(tmp_path: P
 
 def test_a_folder_has_one_controller_at_a_time(tmp_path: Path) -> None:
     place = ClusterFolder(tmp_path)
-    held = claim(place)
+    held = lock_cluster(place)
     with pytest.raises(ConfigError, match="another kvbus autoscale is running for"):
-        claim(place)
+        lock_cluster(place)
     os.close(held)
-    os.close(claim(place))
+    os.close(lock_cluster(place))
 
 
 def test_each_controller_removes_the_last_former_member_once() -> None:
@@ -149,22 +149,22 @@ def test_members_are_read_from_an_older_versions_topology() -> None:
 
 
 def test_disk_share_is_own_data_over_own_data_plus_free_space() -> None:
-    assert disk_share({"engine_table_bytes": 50 << 20, "engine_log_bytes": 10 << 20, "disk_free_mib": 40}) == 0.6
-    assert disk_share({"engine_log_bytes": 0, "disk_free_mib": 0}) == 0.0
+    assert disk_utilisation({"engine_table_bytes": 50 << 20, "engine_log_bytes": 10 << 20, "disk_free_mib": 40}) == 0.6
+    assert disk_utilisation({"engine_log_bytes": 0, "disk_free_mib": 0}) == 0.0
 
 
 def test_busy_share_is_measured_between_two_samples() -> None:
-    shares = BusyShares()
-    assert shares.share("n1", 10.0, {"loop_busy_ms_total": 5_000}) is None
-    assert shares.share("n1", 20.0, {"loop_busy_ms_total": 11_000}) == 0.6
-    assert shares.share("n1", 30.0, {"loop_busy_ms_total": 1}) is None, "it was started again"
-    assert shares.share("n2", 30.0, {}) is None, "an earlier version does not say"
+    shares = UtilisationTracker()
+    assert shares.update("n1", 10.0, {"loop_busy_ms_total": 5_000}) is None
+    assert shares.update("n1", 20.0, {"loop_busy_ms_total": 11_000}) == 0.6
+    assert shares.update("n1", 30.0, {"loop_busy_ms_total": 1}) is None, "it was started again"
+    assert shares.update("n2", 30.0, {}) is None, "an earlier version does not say"
 
 
 def test_metrics_report_decisions_and_their_causes() -> None:
     metrics = AutoscaleMetrics(Rules(min=3, max=5))
-    metrics.note("shop", Decision(1, "above target", "…"), Sample(at=0, nodes=3, load=0.7))
-    metrics.note("shop", Decision(0, "failed", "…"), None)
+    metrics.record("shop", Decision(1, "above target", "…"), Sample(at=0, nodes=3, load=0.7))
+    metrics.record("shop", Decision(0, "failed", "…"), None)
 
     def value(name: str, **labels: str) -> float | None:
         return metrics.registry.get_sample_value(f"kvbus_autoscale_{name}", {"cluster": "shop", **labels})

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvbus.autoscale import view
-from kvbus.autoscale.view import Watch
+from kvbus.autoscale.view import ClusterMonitor
 from kvbus.cli.cluster.autoscale import cluster_watch
 from kvbus.client import Unreachable
 from kvbus.local.folder import ClusterFolder, planned_node
@@ -29,15 +29,15 @@ def test_foreign_cluster_on_a_folders_ports_is_rejected(tmp_path: Path) -> None:
         (Path(node.data_dir) / "node.json").write_text(json.dumps(identity), encoding="utf-8")
         ClusterFolder(tmp_path).write([node])
         with pytest.raises(Unreachable, match="answers there, not n1"):
-            cluster_watch(tmp_path, None).look()
+            cluster_watch(tmp_path, None).observe()
 
 
 def test_foreign_cluster_that_takes_over_an_address_is_rejected() -> None:
     with FakeNode(FakeStore(), cluster="ours") as node:
         node.join_cluster([node.address], 1)
-        watch = Watch(lambda: [node.address])
-        assert watch.look().cluster == "ours"
+        watch = ClusterMonitor(lambda: [node.address])
+        assert watch.observe().cluster == "ours"
     with FakeNode(FakeStore(), address=node.address, cluster="mine") as stranger:
         stranger.join_cluster([stranger.address], 1)
         with pytest.raises(Unreachable, match=r"'mine' answers there, not one of 'ours'"):
-            watch.look()
+            watch.observe()

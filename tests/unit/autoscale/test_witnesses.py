@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 from kvbus.autoscale.controller import Controller
 from kvbus.autoscale.policy import Rules
-from kvbus.autoscale.providers import oldest_newcomer
+from kvbus.autoscale.providers import oldest_removable_member
 from kvbus.autoscale.providers.command import CommandProvider
-from kvbus.autoscale.view import Watch
+from kvbus.autoscale.view import ClusterMonitor
 from kvbus.core.topology import Member
 from kvbus.local import add_node
 
@@ -23,26 +23,28 @@ def cluster(monkeypatch, **dcs):
     ]
     topology = {"nodes": nodes, "owners": [[0, 1]]}
     client = SimpleNamespace(hello=lambda: {"cluster": "kv"}, topology=lambda: topology)
-    monkeypatch.setattr(Watch, "_client", lambda self: nullcontext(client))
-    monkeypatch.setattr(Watch, "_ask", lambda self, _, member: (0.0, 0.9) if member.name == "witness" else (0.1, 0.1))
-    return Watch(list)
+    monkeypatch.setattr(ClusterMonitor, "_client", lambda self: nullcontext(client))
+    monkeypatch.setattr(
+        ClusterMonitor, "_ask", lambda self, _, member: (0.0, 0.9) if member.name == "witness" else (0.1, 0.1)
+    )
+    return ClusterMonitor(list)
 
 
 def test_a_witness_counts_neither_as_a_node_nor_in_the_load(monkeypatch):
     watch = cluster(monkeypatch, n1="east", n2="west", witness="north")
     rules = Rules(min=2, max=4, in_after=0, pause=0)
     controller = Controller(rules, watch, CommandProvider("true", "true"), clock=float, tell=print, is_dry=True)
-    assert controller.turn().cause == "at min"
+    assert controller.reconcile().cause == "at min"
     assert (controller.last.nodes, controller.last.load, controller.last.disk) == (2, 0.1, 0.1)
 
 
 def test_a_witness_is_never_chosen_to_leave(monkeypatch):
-    view = cluster(monkeypatch, n1="east", n2="west", witness="east", n3="east").look()
-    assert oldest_newcomer(view, 2) == "n3"
+    view = cluster(monkeypatch, n1="east", n2="west", witness="east", n3="east").observe()
+    assert oldest_removable_member(view, 2) == "n3"
 
 
 def test_a_witness_affects_neither_the_name_nor_the_data_centre_of_a_new_node(monkeypatch, tmp_path):
-    view = cluster(monkeypatch, n1="east", n2="west", witness="east").look()
+    view = cluster(monkeypatch, n1="east", n2="west", witness="east").observe()
     provider = CommandProvider(f"sh -c 'env > {tmp_path}/env'", "true")
     assert provider.new_name(view) == "n3"
     provider.add("n3", view)

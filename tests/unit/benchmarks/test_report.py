@@ -7,7 +7,7 @@ import json
 import pytest
 
 from benchmarks.bars import BARS, Bar, scenarios
-from benchmarks.machine import ProcessorTime, least_disturbed
+from benchmarks.machine import CpuTime, least_disturbed
 from benchmarks.measurement import BenchmarkError, Sample, Scenario, SystemName
 from benchmarks.report import bar_row, bar_rows, document, ratios, scenario_rows
 
@@ -136,8 +136,8 @@ class _Steals:
         self.measured += 1
         return samples(self.measured)[0]
 
-    def processor_time(self) -> ProcessorTime:
-        return ProcessorTime(100 * self.measured, self.stolen)
+    def processor_time(self) -> CpuTime:
+        return CpuTime(100 * self.measured, self.stolen)
 
 
 @pytest.mark.parametrize(
@@ -152,6 +152,6 @@ def test_measurement_with_high_cpu_steal_is_repeated(percents: tuple[int, ...], 
 
 
 def test_cpu_time_is_read_from_the_host() -> None:
-    before = ProcessorTime.read()
+    before = CpuTime.read()
     assert 0 <= before.stolen <= before.all
     assert before.stolen_percent_since(before) == 0.0

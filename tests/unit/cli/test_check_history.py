@@ -114,7 +114,10 @@ def test_unreadable_file_exits_with_status_2(tmp_path: Path) -> None:
     missing = str(tmp_path / "missing.jsonl")
     done = CliRunner().invoke(app, ["check-history", missing, "--model", "set"])
     assert done.exit_code == 2
-    assert done.stderr == f"kvbus: {missing} cannot be read: No such file or directory; pass the path of a recorded history\n"
+    assert (
+        done.stderr
+        == f"kvbus: {missing} cannot be read: No such file or directory; pass the path of a recorded history\n"
+    )
 
 
 @pytest.mark.parametrize("arguments", [[], ["--model", "queue"], ["--model", "set", "--budget", "0"]])

@@ -122,4 +122,7 @@ def test_a_text_that_a_spreadsheet_would_change_is_written_as_base64(text: str) 
 def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
     whole, (line, problem) = read('key,value\na,1\nb,"2\nc,3\n')
     assert whole == (2, Record(b"a", (Version(b"1", None),)))
-    assert (line, str(problem)) == (3, "a quote is opened here and never closed; close it, or check whether the file is truncated")
+    assert (line, str(problem)) == (
+        3,
+        "a quote is opened here and never closed; close it, or check whether the file is truncated",
+    )

@@ -9,8 +9,8 @@ import pytest
 
 from kvbus.cli.connection import NodeView, node_views
 from kvbus.cli.status.findings import findings, replica_set
-from kvbus.cli.status.guarantees import seen_by_reads
-from kvbus.cli.status.survey import Account, Survey, agreed, lost_links, wrong_clocks
+from kvbus.cli.status.guarantees import read_guarantee
+from kvbus.cli.status.survey import NodeReport, Survey, lost_links, majority_view, skewed_clocks
 
 NAMES = ("n1", "n2", "n3")
 AP = {"mode": "ap", "n": 3, "r": 2, "w": 2, "availability": "always"}
@@ -25,7 +25,7 @@ def account(
     linked: tuple[str, ...] = NAMES,
     leaders: tuple[int | None, ...] = (0, 1),
     stats: Mapping[str, int] | None = None,
-) -> Account:
+) -> NodeReport:
     nodes = [{"name": each, "dc": "dc1", "rack": "r1", "weight": 1.0, "client": "tcp://h:1"} for each in NAMES]
     topology = {
         "epoch": 1,
@@ -35,13 +35,13 @@ def account(
         "owners": [[0, 1, 2], [2, 1, 0]],
         "leaders": leaders,
     }
-    return Account({"node": name}, topology, stats or {"answered_total": 0}, node_views(topology, "tcp://h:1"))
+    return NodeReport({"node": name}, topology, stats or {"answered_total": 0}, node_views(topology, "tcp://h:1"))
 
 
-def told(keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: Account) -> list[str]:
+def told(keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: NodeReport) -> list[str]:
     """Return the messages of the findings. Members without an account count as not responding."""
     given = {str(each.hello["node"]): each for each in accounts}
-    all_accounts = {name: given.get(name, Account()) for name in NAMES}
+    all_accounts = {name: given.get(name, NodeReport()) for name in NAMES}
     found = Survey("n1", {"keyspaces": keyspaces}, accounts[0].topology, members, all_accounts)
     return [each.message for each in findings(found)]
 
@@ -50,19 +50,19 @@ def test_member_state_is_the_majority_view() -> None:
     lone = [view("n1"), view("n2", "suspect", ("n1",)), view("n3", "suspect", ("n1",))]
     others = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     for views in ([lone, others, others], [others, lone, others], [others, others, lone]):
-        assert agreed(lone, views) == others
+        assert majority_view(lone, views) == others
 
 
 def test_both_sides_of_a_network_partition_are_up_with_lost_links() -> None:
     east = [view("n1"), view("n2", "down", link="down"), view("n3", "down")]
     west = [view("n1", "down", link="down"), view("n2"), view("n3", "down")]
-    assert [node.status for node in agreed(east, [east, west])] == ["up", "up", "down"]
+    assert [node.status for node in majority_view(east, [east, west])] == ["up", "up", "down"]
     assert lost_links({"n1": east, "n2": west}) == {"n1": ["n2"]}
 
 
 def test_member_known_to_few_nodes_has_the_state_that_they_report() -> None:
     newest = [view("n1"), view("n2"), view("n3", "down", ("n1", "n2"))]
-    assert agreed(newest, [newest[:2], newest[:2], newest]) == newest
+    assert majority_view(newest, [newest[:2], newest[:2], newest]) == newest
 
 
 def test_lost_link_is_reported_once_at_the_most_affected_node() -> None:
@@ -117,7 +117,7 @@ def test_missing_replicas_are_reported_by_the_node_that_lacks_them() -> None:
 )
 def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ...], wrong: dict[str, float]) -> None:
     accounts = {name: replace(account(name), clock_ahead=each) for name, each in zip(NAMES, ahead, strict=False)}
-    assert wrong_clocks(accounts) == wrong
+    assert skewed_clocks(accounts) == wrong
 
 
 @pytest.mark.parametrize(
@@ -137,4 +137,4 @@ def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ..
 )
 def test_read_guarantee_is_described_from_r_and_w(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
     nodes = [{"dc": dc} for dc, count in by_dc.items() for _ in range(count)]
-    assert seen_by_reads({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees
+    assert read_guarantee({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvbus.cli.transfer.bulk_writer import Store, Tally
+from kvbus.cli.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.cli.transfer.records import Record, Version
-from kvbus.client.api.batch_errors import Unread
+from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import Terms
+from kvbus.client.api.options import RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Outcome, PutReply
@@ -19,7 +19,7 @@ UNREACHABLE = Unreachable("none could be reached")
 TIMEOUT = RequestTimeout("the connection was lost")
 
 
-def store(answer: Callable[[Operation], Outcome], tally: Tally, pauses: list[float]) -> Store:
+def store(answer: Callable[[Operation], Outcome], tally: Tally, pauses: list[float]) -> BulkWriter:
     """Return a store whose operations have these outcomes."""
 
     def run(operations: Sequence[Operation]) -> list[Outcome]:
@@ -28,8 +28,13 @@ def store(answer: Callable[[Operation], Outcome], tally: Tally, pauses: list[flo
         return []
 
     keyspaces = {"default": True}
-    return Store(
-        lambda: Pipeline(Terms("default", 5000, ()), run, False, Unread()), keyspaces, None, {}, tally, pauses.append
+    return BulkWriter(
+        lambda: Pipeline(RequestParams("default", 5000, ()), run, False, UnreadErrors()),
+        keyspaces,
+        None,
+        {},
+        tally,
+        pauses.append,
     )
 
 
@@ -41,9 +46,9 @@ def test_load_stops_when_no_node_responds() -> None:
     tally = Tally()
     answers: dict[bytes, Outcome] = {b"a": STORED, b"b": UNREACHABLE, b"c": STORED, b"d": UNREACHABLE, b"e": TIMEOUT}
     loading = store(lambda operation: answers[operation.key or b""], tally, [])
-    loading.take([(1, record("a", "1")), (2, record("b", "1")), (3, record("c", "1"))])
+    loading.write_chunk([(1, record("a", "1")), (2, record("b", "1")), (3, record("c", "1"))])
     assert (tally.stopped, tally.loaded, len(tally.problems)) == ("", 2, 1)
-    loading.take([(4, record("d", "1")), (5, record("e", "1"))])
+    loading.write_chunk([(4, record("d", "1")), (5, record("e", "1"))])
     assert (tally.stored_before, tally.loaded, len(tally.failed)) == (2, 2, 3)
     assert tally.stopped == "no node answers (none could be reached)"
     assert len(tally.problems) == 1
@@ -56,7 +61,7 @@ def test_unknown_outcome_is_retried_before_the_keys_next_record() -> None:
         written.append(operation.value)
         return TIMEOUT if len(written) < 3 else STORED
 
-    store(answer, tally, pauses).take([(1, record("a", "1")), (2, record("a", "2"))])
+    store(answer, tally, pauses).write_chunk([(1, record("a", "1")), (2, record("a", "2"))])
     assert written == [b"1", b"1", b"1", b"2"]
     assert (tally.loaded, tally.problems, len(pauses)) == (2, [], 2)
 
@@ -68,7 +73,7 @@ def test_sibling_with_an_unknown_outcome_is_not_retried() -> None:
         written.append(operation.value)
         return TIMEOUT if operation.ctx == b"" else STORED
 
-    store(answer, tally, []).take([(1, record("a", "1", "2")), (2, record("b", "1"))])
+    store(answer, tally, []).write_chunk([(1, record("a", "1", "2")), (2, record("b", "1"))])
     assert written == [b"1", b"1", b"2"]
     assert (tally.loaded, len(tally.failed)) == (1, 1)
     assert "load the file again" in tally.problems[0]
@@ -81,5 +86,5 @@ def test_a_key_with_many_records_waits_for_the_nodes_once() -> None:
         written.append(operation.value)
         return UNREACHABLE
 
-    store(answer, tally, []).take([(line, record("a", "1")) for line in range(1, 100)])
+    store(answer, tally, []).write_chunk([(line, record("a", "1")) for line in range(1, 100)])
     assert (len(written), len(tally.failed), tally.stored_before) == (1, 99, 1)

@@ -15,7 +15,7 @@ import typer
 from kvbus.cli.connection import NodeView, addresses
 from kvbus.cli.data.explain import explain_lines
 from kvbus.cli.data.keys import clock_text
-from kvbus.cli.output import Output, exit_code, failures_shown, readable, shown, table
+from kvbus.cli.output import Output, bytes_for_json, exit_code, readable, report_errors, table
 from kvbus.cli.status.ring import replicas_of, ring_lines
 from kvbus.errors import ConfigError, Conflict, Internal, KvbusError, NoQuorum, RequestTimeout, error_from_map
 from kvbus.system.shell_quoting import own_command, shell_word
@@ -39,14 +39,14 @@ def test_each_failure_has_its_exit_code(error: KvbusError, code: int) -> None:
 
 
 def test_a_failure_is_one_line_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(typer.Exit) as left, failures_shown(Output.TABLE):
+    with pytest.raises(typer.Exit) as left, report_errors(Output.TABLE):
         raise RequestTimeout("no answer\nin time")
     assert left.value.exit_code == 5
     assert capsys.readouterr() == ("", "kvbus: no answer in time (timeout; the outcome is unknown)\n")
 
 
 def test_a_failure_is_one_object_on_standard_output(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(typer.Exit), failures_shown(Output.JSON):
+    with pytest.raises(typer.Exit), report_errors(Output.JSON):
         raise error_from_map({"code": "no_quorum", "message": "m", "definite": True, "required": 3, "alive": 2})
     out, err = capsys.readouterr()
     assert err == ""
@@ -56,15 +56,15 @@ def test_a_failure_is_one_object_on_standard_output(capsys: pytest.CaptureFixtur
 
 
 def test_os_errors_have_no_traceback(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(typer.Exit) as left, failures_shown(Output.TABLE):
+    with pytest.raises(typer.Exit) as left, report_errors(Output.TABLE):
         raise PermissionError(13, "Permission denied", "/var/lib/kvbus")
     assert left.value.exit_code == 1
     assert capsys.readouterr().err == "kvbus: /var/lib/kvbus: Permission denied; fix that first\n"
 
 
 def test_non_utf8_bytes_are_base64_in_json() -> None:
-    assert shown("é".encode()) == "é"
-    assert shown(b"a\xff") == {"b64": "Yf8="}
+    assert bytes_for_json("é".encode()) == "é"
+    assert bytes_for_json(b"a\xff") == {"b64": "Yf8="}
 
 
 def test_a_table_shows_no_control_characters() -> None:

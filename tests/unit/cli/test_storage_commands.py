@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
-from kvbus.runtime.disk.os_disk import OsDisk, OsFolderAtRest
+from kvbus.runtime.disk.os_disk import OfflineFolder, OsDisk
 from tests.unit.storage.storage_directory import Files, stored_files
 
 LOG, MANIFEST, TABLE = "log-00000004", "manifest-00000001", "table-00000006"
@@ -223,7 +223,7 @@ def test_directory_locked_by_a_node_is_rejected(data_dir: Path) -> None:
 
 
 def test_verify_locks_out_nodes_but_not_other_readers(data_dir: Path) -> None:
-    first, second = OsFolderAtRest(data_dir), OsFolderAtRest(data_dir)
+    first, second = OfflineFolder(data_dir), OfflineFolder(data_dir)
     first.close()
     with pytest.raises(ConfigError, match="used by another process"):
         OsDisk(data_dir)

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from kvbus.cli.connection import NodeView, Progress
-from kvbus.cli.status.top.rates import Figures
+from kvbus.cli.status.top.rates import StatsWindow
 from kvbus.cli.status.top.screen import frame
 from kvbus.core.metrics import Metrics
 
@@ -18,15 +18,15 @@ def view(name: str, status: str = "up", witnesses: tuple[str, ...] = ()) -> Node
     return NodeView(name, "tcp://h:1", "dc1", "r1", 1.0, status, witnesses, status)
 
 
-def told(*samples: dict[str, int]) -> Figures:
+def told(*samples: dict[str, int]) -> StatsWindow:
     """Return the figures of a node that answered each second."""
-    figures = Figures()
+    figures = StatsWindow()
     for second, stats in enumerate(samples):
-        figures.tell(100.0 + second, {"answered_total": 0, "ap_repaired_keys_total": 0, **stats})
+        figures.add_sample(100.0 + second, {"answered_total": 0, "ap_repaired_keys_total": 0, **stats})
     return figures
 
 
-def drawn(nodes: list[NodeView], figures: dict[str, Figures]) -> str:
+def drawn(nodes: list[NodeView], figures: dict[str, StatsWindow]) -> str:
     shown = StringIO()
     Console(width=80, file=shown, highlight=False).print(frame("demo", nodes, figures))
     return shown.getvalue()
@@ -83,9 +83,9 @@ def test_a_frame_names_the_node_that_is_being_repaired() -> None:
 
 
 def test_a_node_of_an_earlier_version_has_no_rates() -> None:
-    figures = Figures()
+    figures = StatsWindow()
     for second in range(3):
-        figures.tell(second, {"engine_keys": 5})
+        figures.add_sample(second, {"engine_keys": 5})
     (row,) = (line.split() for line in drawn([view("n1")], {"n1": figures}).splitlines() if line.startswith("n1"))
     assert row == ["n1", "up", "–", "–", "–", "–", "5", "–", "–"]
 

@@ -10,8 +10,8 @@ from typing import cast
 import pytest
 
 from kvbus.client.aio.watch import AsyncWatch, Run
-from kvbus.client.api.options import client_terms
-from kvbus.client.api.watch import Change, Source, sources
+from kvbus.client.api.options import default_params
+from kvbus.client.api.watch import Change, Source, choose_sources
 from kvbus.errors import ReadOnly
 
 
@@ -34,7 +34,7 @@ class OneNode:
         yield cast("Run", None)
 
     def watch(self, beat_seconds: float = 10.0) -> AsyncGenerator[Change, None]:
-        terms = client_terms("default", 1000)
+        terms = default_params("default", 1000)
         return AsyncWatch(self, self.connect, terms, b"", is_initial=True, beat_seconds=beat_seconds).changes()
 
 
@@ -81,7 +81,7 @@ def test_raft_groups_changes_are_read_from_its_leader() -> None:
     topology = {"nodes": nodes, "owners": [[0, 1, 2]] * 4, "raft_groups": {"bank": 2}, "leaders": [1, None, 2, None]}
 
     def chosen(keyspace: str, *shunned: str) -> dict[str, tuple[int, ...]]:
-        return {each.address: each.partitions for each in sources(topology, keyspace, range(4), shunned)}
+        return {each.address: each.partitions for each in choose_sources(topology, keyspace, range(4), shunned)}
 
     assert chosen("bank") == {"b": (0, 1), "c": (2, 3)}
     assert chosen("bank", "c") == {"b": (0, 1, 2, 3)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.batching import FRAME_BYTES, FRAME_KEYS
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine
@@ -58,7 +58,7 @@ def test_operations_of_one_turn_share_a_frame() -> None:
 
 
 def test_gets_and_puts_do_not_share_a_frame_and_deletes_travel_alone() -> None:
-    delete = Operation("delete", Terms("default", 5000, PLAIN), b"c", None, b"ctx")
+    delete = Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"c", None, b"ctx")
     sends = sent(
         introduced(),
         get(b"a"),
@@ -66,14 +66,14 @@ def test_gets_and_puts_do_not_share_a_frame_and_deletes_travel_alone() -> None:
         get(b"b"),
         put(b"f"),
         delete,
-        Operation("delete", Terms("default", 5000, PLAIN), b"d"),
+        Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"d"),
     )
     assert [body(send)["op"] for send in sends] == ["mget", "mput", "delete", "delete"]
 
 
 def test_other_options_and_keyspaces_do_not_share_a_frame() -> None:
-    weak = Operation("put", Terms("default", 5000, (("w", 1),)), b"b", b"v")
-    other = Operation("put", Terms("ledger", 5000, PLAIN), b"c", b"v")
+    weak = Operation("put", RequestParams("default", 5000, (("w", 1),)), b"b", b"v")
+    other = Operation("put", RequestParams("ledger", 5000, NO_OPTIONS), b"c", b"v")
     bodies = [body(send) for send in sent(introduced(), put(b"a"), weak, other, put(b"d", deadline_ms=100))]
     assert [(fields.get("w"), fields.get("ks"), fields.get("deadline_ms")) for fields in bodies] == [
         (None, None, None), (1, None, None), (None, "ledger", None), (None, None, 100),

@@ -17,5 +17,5 @@ def test_relative_key_path_survives_a_change_of_directory(tmp_path: Path, monkey
     credentials = Credentials("admin.key")
     monkeypatch.chdir(tmp_path)
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
-        credentials.show(socket)
+        credentials.apply_to(socket)
         assert socket.getsockopt(zmq.MECHANISM) == zmq.CURVE

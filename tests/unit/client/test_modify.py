@@ -12,12 +12,12 @@ import pytest
 
 from kvbus.client.api.modify import Merge, Modification
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.replies import GetReply, PutReply, RevisedGet, RevisedPut
 from kvbus.errors import ClientError, Conflict, NoQuorum, TooManySiblings, Unsupported
 
-OWN = Terms("default", 5000, PLAIN)
+OWN = RequestParams("default", 5000, NO_OPTIONS)
 
 
 def read(values: list[bytes], rev: int | None) -> GetReply:
@@ -44,7 +44,7 @@ def modify(merge: Merge = b"+".join, **options: Any) -> Modification:
 def after_read(change: Modification, rev: int | None, now: float = 0.0, took: float = 0.01) -> Operation:
     """Answer the first read and return the write that follows."""
     change.request(Operation, now)
-    change.take(read([b"a"], rev), now + took)
+    change.on_outcome(read([b"a"], rev), now + took)
     return change.request(Operation, now + took)
 
 
@@ -52,8 +52,8 @@ def after_read(change: Modification, rev: int | None, now: float = 0.0, took: fl
 def test_both_modes_take_the_same_options(rev: int | None) -> None:
     change = modify(ttl_ms=500, receipt=True, w=2, keyspace="shop", deadline_ms=900, cl="all")
     first = change.request(Operation, 0.0)
-    assert (first.kind, first.terms) == ("get", Terms("shop", 900, (("cl", "all"),)))
-    change.take(read([b"a", b"b"], rev), 0.001)
+    assert (first.kind, first.terms) == ("get", RequestParams("shop", 900, (("cl", "all"),)))
+    change.on_outcome(read([b"a", b"b"], rev), 0.001)
     write = change.request(Operation, 0.001)
     asked = {"cl": "all", "receipt": True, "ttl_ms": 500, "w": 2}
     assert (write.terms.keyspace, write.terms.deadline_ms, write.value) == ("shop", 900, b"a+b")
@@ -61,7 +61,7 @@ def test_both_modes_take_the_same_options(rev: int | None) -> None:
         assert (write.kind, write.ctx, dict(write.terms.options)) == ("put", b"ctx", asked)
     else:
         assert (write.kind, write.ctx, dict(write.terms.options)) == ("cas", None, {**asked, "rev": 7})
-    change.take(written(rev), 0.002)
+    change.on_outcome(written(rev), 0.002)
     assert change.reply == written(rev)
 
 
@@ -78,7 +78,7 @@ def test_a_merge_function_without_return_writes_nothing(rev: int | None) -> None
     change = modify(forgets)
     change.request(Operation, 0.0)
     with pytest.raises(TypeError, match="the result of merge must be bytes or str, not NoneType"):
-        change.take(read([b"a"], rev), 0.0)
+        change.on_outcome(read([b"a"], rev), 0.0)
 
 
 @pytest.mark.parametrize("error", [Conflict("of another call"), TooManySiblings("too"), KeyError("k")])
@@ -89,7 +89,7 @@ def test_merge_function_error_propagates_unchanged(error: Exception) -> None:
     change = modify(fails)
     change.request(Operation, 0.0)
     with pytest.raises(type(error)) as raised:
-        change.take(read([b"a"], 7), 0.0)
+        change.on_outcome(read([b"a"], 7), 0.0)
     assert raised.value is error
 
 
@@ -97,7 +97,7 @@ def test_merge_function_error_propagates_unchanged(error: Exception) -> None:
 def test_conflict_causes_a_new_read_after_a_backoff(refusal: ClientError, rev: int | None) -> None:
     change = modify()
     after_read(change, rev)
-    change.take(refusal, 0.02)
+    change.on_outcome(refusal, 0.02)
     assert 0 < change.pause < 5
     assert change.request(Operation, 1.0).kind == "get"
 
@@ -111,7 +111,7 @@ def test_all_attempts_share_one_deadline() -> None:
         while True:
             left_ms.append(after_read(change, 7, now, took=0.05).terms.deadline_ms)
             now += 0.1
-            change.take(Conflict("late", details={"rev": 8}), now)
+            change.on_outcome(Conflict("late", details={"rev": 8}), now)
             now += change.pause
 
     with pytest.raises(Conflict, match="give it a longer deadline_ms") as raised:
@@ -126,9 +126,9 @@ def test_all_attempts_share_one_deadline() -> None:
 def test_merge_function_time_does_not_count_towards_the_deadline() -> None:
     change = modify()
     change.request(Operation, 0.0)
-    change.take(read([b"a"], 7), 0.001)
+    change.on_outcome(read([b"a"], 7), 0.001)
     assert change.request(Operation, 60.0).terms.deadline_ms == 5000
-    change.take(written(8), 60.001)
+    change.on_outcome(written(8), 60.001)
     assert change.reply
 
 
@@ -136,7 +136,7 @@ def test_nothing_is_written_once_the_deadline_has_passed() -> None:
     change = modify(deadline_ms=100)
     change.request(Operation, 0.0)
     with pytest.raises(Unreachable, match="nothing was written"):
-        change.take(read([b"a"], 7), 0.11)
+        change.on_outcome(read([b"a"], 7), 0.11)
 
 
 def test_queueing_time_counts_towards_the_deadline() -> None:
@@ -147,9 +147,9 @@ def test_queueing_time_counts_towards_the_deadline() -> None:
 
 def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
     change = modify(deadline_ms=1000)
-    assert 0.8 <= change.patience < 1
+    assert 0.8 <= change.max_queue_seconds < 1
     with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
-        change.begin(False, change.patience)
+        change.begin(False, change.max_queue_seconds)
     assert raised.value.definite
 
 
@@ -157,14 +157,14 @@ def test_unsupported_option_error_mentions_modify() -> None:
     change = modify(w=3)
     after_read(change, 7)
     with pytest.raises(Unsupported, match="in modify, cas has no w"):
-        change.take(Unsupported("cas has no w in keyspaces of mode cp; send it without"), 0.0)
+        change.on_outcome(Unsupported("cas has no w in keyspaces of mode cp; send it without"), 0.0)
 
 
 def test_other_errors_are_not_retried() -> None:
     change = modify()
     after_read(change, 7)
     with pytest.raises(NoQuorum):
-        change.take(NoQuorum("alone"), 0.0)
+        change.on_outcome(NoQuorum("alone"), 0.0)
 
 
 class Contest:
@@ -200,14 +200,14 @@ class Contest:
 
     def _answer(self, change: Modification, operation: Operation, changes: int) -> None:
         if operation.kind == "get":
-            change.take(read([b"%d" % self.value], self.value), self.now)
+            change.on_outcome(read([b"%d" % self.value], self.value), self.now)
         elif dict(operation.terms.options)["rev"] == self.value:
             self.value += 1
             self._begin(changes - 1)
             return
         else:
             try:
-                change.take(Conflict("late"), self.now)
+                change.on_outcome(Conflict("late"), self.now)
             except Conflict:
                 self.late += 1
                 return

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import cast
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine, Send
 from kvbus.client.replies import PutReply
 from kvbus.errors import BadRequest, Overloaded, ShuttingDown
 from tests.machine_steps import answer, body, failure, get, introduced, put, refuse, sent
 
-TERMS = Terms("default", 5000, PLAIN)
+TERMS = RequestParams("default", 5000, NO_OPTIONS)
 
 
 def delete(key: bytes) -> Operation:
@@ -37,7 +37,7 @@ def answered(machine: ClientMachine, send: Send) -> list[Send]:
 
 def test_different_operation_on_the_same_key_waits_for_the_reply() -> None:
     machine = introduced()
-    short_lived = Operation("put", Terms("default", 5000, (("ttl_ms", 9),)), b"k", b"2")
+    short_lived = Operation("put", RequestParams("default", 5000, (("ttl_ms", 9),)), b"k", b"2")
     sends = sent(machine, put(b"k", b"1"), short_lived, delete(b"k"), get(b"k"), put(b"k", b"3"))
     seen: list[object] = []
     while sends:
@@ -51,7 +51,7 @@ def test_different_operation_on_the_same_key_waits_for_the_reply() -> None:
 def test_other_keys_and_keyspaces_do_not_wait() -> None:
     machine = introduced()
     assert len(sent(machine, put(b"k"))) == 1
-    ledger = Operation("delete", Terms("ledger", 5000, PLAIN), b"k")
+    ledger = Operation("delete", RequestParams("ledger", 5000, NO_OPTIONS), b"k")
     assert [body(send).get("ks") for send in sent(machine, delete(b"k"), ledger, delete(b"other"))] == ["ledger", None]
 
 
@@ -151,8 +151,10 @@ def test_timeout_in_the_queue_advises_issuing_fewer_operations() -> None:
 
 def test_cas_operations_on_the_same_revision_are_sent_together() -> None:
     machine = introduced()
-    rivals = [Operation("cas", Terms("default", 5000, (("rev", 7),)), b"k", b"%d" % number) for number in range(9)]
-    (first,) = sent(machine, *rivals, Operation("cas", Terms("default", 5000, (("rev", 8),)), b"k", b"later"))
+    rivals = [
+        Operation("cas", RequestParams("default", 5000, (("rev", 7),)), b"k", b"%d" % number) for number in range(9)
+    ]
+    (first,) = sent(machine, *rivals, Operation("cas", RequestParams("default", 5000, (("rev", 8),)), b"k", b"later"))
     rest = answered(machine, first)
     assert values(rest) == [b"%d" % number for number in range(1, 9)]
     (later,) = [other for send in rest for other in answered(machine, send)]

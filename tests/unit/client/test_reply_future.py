@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
-from kvbus.client.aio.futures import Awaited, ReplyFuture
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.aio.futures import FutureOperation, ReplyFuture
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.replies import GetReply, Outcome
 from kvbus.errors import NoQuorum
 
@@ -36,7 +36,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 def answered(outcome: Outcome = FOUND, *, at_once: bool = False, after: float = 0.001) -> ReplyFuture[Outcome]:
     """Return an operation's future, which by default completes in a later iteration of the loop."""
-    operation = Awaited("get", Terms("default", 5000, PLAIN), b"k")
+    operation = FutureOperation("get", RequestParams("default", 5000, NO_OPTIONS), b"k")
     future: ReplyFuture[Outcome] = ReplyFuture(loop=asyncio.get_running_loop())
     operation.future = future
     if at_once:

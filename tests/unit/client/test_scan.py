@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.api.scan import Entries, Scan
 from kvbus.client.replies import ScanEntry
 
 
 def test_scan_exposes_the_requested_receipt() -> None:
-    scan = Scan(Terms("default", 5000, PLAIN), "p", False, None, {"receipt": True})
+    scan = Scan(RequestParams("default", 5000, NO_OPTIONS), "p", False, None, {"receipt": True})
     assert dict(scan.next_page(Operation).terms.options)["receipt"] is True
 
     def pages() -> Generator[ScanEntry]:
-        yield from scan.take({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}})
+        yield from scan.on_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}})
 
     found = Entries(scan, pages())
     assert found.receipt is None

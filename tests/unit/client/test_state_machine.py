@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import PLAIN, Terms
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retries import MAX_TRIES
-from kvbus.client.machine.state_machine import MARGIN_SECONDS, MAX_UNANSWERED, ClientMachine
+from kvbus.client.machine.state_machine import MARGIN_SECONDS, MAX_FRAMES_IN_FLIGHT, ClientMachine
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.errors import (
     BadRequest,
@@ -53,7 +53,7 @@ def test_each_key_of_a_batch_succeeds_or_fails_by_itself() -> None:
 
 def test_receipt_and_explain_are_returned_to_the_caller() -> None:
     machine = introduced()
-    operation = Operation("get", Terms("default", 5000, (("explain", True), ("receipt", True))), b"k")
+    operation = Operation("get", RequestParams("default", 5000, (("explain", True), ("receipt", True))), b"k")
     (send,) = sent(machine, operation)
     assert body(send)["receipt"] is True
     answer(machine, send, values=[], receipt={"mode": "ap"}, explain={"partition": 3})
@@ -214,7 +214,7 @@ def test_retry_carries_the_remaining_deadline() -> None:
 @pytest.mark.parametrize("kind", ["put", "get"])
 def test_unanswered_request_times_out_shortly_after_the_deadline(kind: str) -> None:
     machine = direct(A)
-    operation = Operation(kind, Terms("default", 1000, PLAIN), b"k")
+    operation = Operation(kind, RequestParams("default", 1000, NO_OPTIONS), b"k")
     (send,) = sent(machine, operation)
     machine.sweep(1.0 + MARGIN_SECONDS - 0.001)
     assert machine.busy
@@ -263,14 +263,14 @@ def test_operations_beyond_the_client_limit_are_rejected(monkeypatch: pytest.Mon
 
 def test_frames_beyond_the_in_flight_limit_wait_until_an_eighth_is_answered() -> None:
     machine = introduced(packing=False)
-    operations = [put(b"%d" % number) for number in range(MAX_UNANSWERED + 3)]
+    operations = [put(b"%d" % number) for number in range(MAX_FRAMES_IN_FLIGHT + 3)]
     first = sent(machine, *operations)
-    assert len(first) == MAX_UNANSWERED
-    for send in first[: MAX_UNANSWERED // 8 - 1]:
+    assert len(first) == MAX_FRAMES_IN_FLIGHT
+    for send in first[: MAX_FRAMES_IN_FLIGHT // 8 - 1]:
         answer(machine, send, ctx=b"c")
     was_sendable = machine.sendable
     assert machine.flush(0.0) == []
-    answer(machine, first[MAX_UNANSWERED // 8 - 1], ctx=b"c")
+    answer(machine, first[MAX_FRAMES_IN_FLIGHT // 8 - 1], ctx=b"c")
     assert (was_sendable, machine.sendable) == (False, True)
     assert [body(send)["key"] for send in machine.flush(0.0)] == [operations[n].key for n in (-3, -2, -1)]
 
@@ -286,7 +286,7 @@ def test_oversized_request_is_rejected_locally() -> None:
 def test_timeout_behind_the_in_flight_limit_advises_issuing_fewer() -> None:
     machine = introduced(packing=False)
     last = put(b"last")
-    sent(machine, *(put(b"%d" % number, deadline_ms=60_000) for number in range(MAX_UNANSWERED)), last)
+    sent(machine, *(put(b"%d" % number, deadline_ms=60_000) for number in range(MAX_FRAMES_IN_FLIGHT)), last)
     machine.sweep(6.0)
     assert failure(last).definite
     assert "issue fewer" in failure(last).message
@@ -294,9 +294,11 @@ def test_timeout_behind_the_in_flight_limit_advises_issuing_fewer() -> None:
 
 def test_single_frames_of_a_packing_client_are_bounded_too() -> None:
     machine = introduced()
-    deletes = [Operation("delete", Terms("default", 5000, PLAIN), b"%d" % n, None, b"c") for n in range(20_000)]
+    deletes = [
+        Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"%d" % n, None, b"c") for n in range(20_000)
+    ]
     first = sent(machine, *deletes)
-    assert len(first) == MAX_UNANSWERED
+    assert len(first) == MAX_FRAMES_IN_FLIGHT
     for send in first:
         answer(machine, send, ctx=b"d")
     assert [body(send)["key"] for send in machine.flush(0.0)][:2] == [delete.key for delete in deletes[8192:8194]]

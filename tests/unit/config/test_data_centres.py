@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from kvbus.autoscale.providers import oldest_newcomer
+from kvbus.autoscale.providers import oldest_removable_member
 from kvbus.autoscale.view import Member, View
 from kvbus.client.api.member_id import MemberId
 from kvbus.client.machine.routing import RoutingTable
-from kvbus.config.data_centres import Sites, emptiest, spelt_out
+from kvbus.config.data_centres import Sites, expand_dc_names, least_populated_dc
 from kvbus.config.loader import load_config
-from kvbus.core.faults.partition_spec import parted_ways
+from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.topology import Member as Machine
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import joined
+from kvbus.core.topology.changes import add_member
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.local.add_node import write_joining_config
 from kvbus.local.config_files import write_configs
 from kvbus.local.folder import planned_node
-from kvbus_modes.ap.repair.cross_dc_pairs import FarCopies
+from kvbus_modes.ap.repair.cross_dc_pairs import CrossDcPairs
 from kvbus_modes.ap.replica.hints import Hints
 
 
@@ -51,9 +51,9 @@ def test_invalid_sites_specification_is_rejected(text: str, problem: str) -> Non
 
 def test_next_node_goes_to_the_data_centre_with_fewest_nodes_per_replica() -> None:
     copies = {"east": 3, "west": 3, "south": 1}
-    assert emptiest(["east"] * 3 + ["west"] * 3 + ["south"], copies) == "east"
-    assert emptiest(["east"] * 4 + ["west"] * 3 + ["south"], copies) == "west"
-    assert emptiest(["east"] * 4 + ["west"] * 4 + ["south", "north"], copies) == "south"
+    assert least_populated_dc(["east"] * 3 + ["west"] * 3 + ["south"], copies) == "east"
+    assert least_populated_dc(["east"] * 4 + ["west"] * 3 + ["south"], copies) == "west"
+    assert least_populated_dc(["east"] * 4 + ["west"] * 4 + ["south", "north"], copies) == "south"
 
 
 def test_placement_of_a_new_node_counts_nodes_that_are_down(tmp_path: Path) -> None:
@@ -70,8 +70,8 @@ def test_placement_of_a_new_node_counts_nodes_that_are_down(tmp_path: Path) -> N
 def test_scale_in_picks_the_data_centre_with_most_nodes_per_replica() -> None:
     dcs = ["east", "west", "west", "east", "east"]
     members = tuple(Member(name=f"n{number}", dc=dc) for number, dc in enumerate(dcs, 1))
-    assert oldest_newcomer(View(members=members, dcs={"east": 1, "west": 1}), 2) == "n4"
-    assert oldest_newcomer(View(members=members, dcs={"east": 2, "west": 1}), 2) == "n3"
+    assert oldest_removable_member(View(members=members, dcs={"east": 1, "west": 1}), 2) == "n4"
+    assert oldest_removable_member(View(members=members, dcs={"east": 2, "west": 1}), 2) == "n3"
 
 
 def test_only_a_returning_witness_may_join_a_data_centre_without_replicas() -> None:
@@ -83,8 +83,8 @@ def test_only_a_returning_witness_may_join_a_data_centre_without_replicas() -> N
     document = Topology.first(members=members, partitions=16, replicas=sites.replicas).state
     for name in ("n1", "n4"):
         with pytest.raises(BadRequest, match=r"no replicas are placed in 'dc1'; set \[node\] dc to one of east, west"):
-            joined(document, Machine(name=name, client="c", peer="p", gossip="g"), "voter")
-    moved = joined(document, Machine(name="n3", client="elsewhere", peer="p", gossip="g", dc="north"), "voter")
+            add_member(document, Machine(name=name, client="c", peer="p", gossip="g"), "voter")
+    moved = add_member(document, Machine(name="n3", client="elsewhere", peer="p", gossip="g", dc="north"), "voter")
     assert (moved.entries[2].member.client, moved.entries[2].member.witness) == ("elsewhere", True)
 
 
@@ -100,21 +100,21 @@ def test_witness_may_rejoin_with_its_original_configuration(tmp_path: Path) -> N
 @pytest.mark.parametrize("text", ["east | n4", "n1,n2|west", "east->west", " east -> n3,n4 "])
 def test_data_centre_name_expands_to_its_nodes_in_network_partitions(text: str) -> None:
     dcs = {"n1": "east", "n2": "east", "n3": "west", "n4": "west"}
-    names = spelt_out(text, dcs)
+    names = expand_dc_names(text, dcs)
     assert not {"east", "west"} & set(re.split(r"\W+", names))
-    assert parted_ways(names, list(dcs))
+    assert parse_partition(names, list(dcs))
 
 
 def test_outage_stores_one_hint_per_key_for_a_remote_data_centre() -> None:
     near, far, keys = 0b000111, 0b111000, [b"key%d" % number for number in range(30)]
     replicas = ReplicaSet(tuple(map(NodeIndex, range(6))), near | far, {"east": near, "west": far})
     lost, partly, beside = Hints(), Hints(), Hints()
-    lost.add_far(far, replicas, "east", keys)
+    lost.add_per_dc(far, replicas, "east", keys)
     assert sorted(key for node in range(3, 6) for key in lost.take(NodeIndex(node))) == sorted(keys)
     # Some remote owners have the write, and they pass it on to the others.
-    partly.add_far(0b110000, replicas, "east", keys)
+    partly.add_per_dc(0b110000, replicas, "east", keys)
     assert partly.pending() == {}
-    beside.add_far(0b110, replicas, "east", keys)
+    beside.add_per_dc(0b110, replicas, "east", keys)
     assert beside.pending() == {1: 30, 2: 30}
 
 
@@ -125,12 +125,12 @@ def levelling(partition: int, *, turn: int, reachable: int = 0b111111, each: int
     topology = Topology.first(members=members, partitions=16, replicas=sites.replicas)
     found: list[tuple[int, int]] = []
     for me in map(NodeIndex, range(each)):
-        copies = FarCopies(me, topology)
+        copies = CrossDcPairs(me, topology)
         for peer in map(NodeIndex, range(each, 2 * each)):
-            copies.came_back(peer)
+            copies.reconnected(peer)
             for _ in range(turn):
-                copies.begin_turn(peer)
-            if reachable >> peer & 1 and not copies.is_left_to_others(peer, partition, reachable):
+                copies.begin_round(peer)
+            if reachable >> peer & 1 and not copies.should_skip(peer, partition, reachable):
                 found.append((me, peer))
     return found
 

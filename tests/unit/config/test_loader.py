@@ -191,12 +191,18 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
             "[keyspaces.a]\nw = 4",
             "FILE: [keyspaces.a] w: a quorum of 4 exceeds N = 3; use 1 to 3, or raise [cluster] replicas",
         ),
-        ("[keyspaces.'a b']\nr = 1", "FILE: [keyspaces.a b]: 'a b' is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"),
+        (
+            "[keyspaces.'a b']\nr = 1",
+            "FILE: [keyspaces.a b]: 'a b' is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -",
+        ),
         (
             "[durability]\nsync = 'never'",
             "FILE: [durability] sync: 'never' is wrong: it should be 'batch', 'interval' or 'none'",
         ),
-        ("[listen]\npeer = 'localhost:1'", "FILE: [listen] peer: 'localhost:1' is not a valid address; write tcp://host:port"),
+        (
+            "[listen]\npeer = 'localhost:1'",
+            "FILE: [listen] peer: 'localhost:1' is not a valid address; write tcp://host:port",
+        ),
         (
             "[listen]\npeer = 'tcp://h:70000'",
             "FILE: [listen] peer: 'tcp://h:70000' is not a valid address; write tcp://host:port",

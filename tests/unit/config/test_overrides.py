@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.topology.changes import joined, weighed
+from kvbus.core.topology.changes import add_member, set_weight
 from kvbus.node.data_directory import DataDirectory
 from kvbus.sim.disk import MemoryDisk
 from tests.unit.node.test_data_directory import FIRST, FOUNDERS, WALL_MS, Members, member
@@ -75,9 +75,9 @@ def test_changes_by_command_cause_no_warning(config):
 
     node = Node(config)
     for change in (
-        lambda document: joined(document, member("n5"), "voter"),
-        lambda document: joined(document, member("n1", "moved"), "voter"),
-        lambda document: weighed(document, config.name, 4.0),
+        lambda document: add_member(document, member("n5"), "voter"),
+        lambda document: add_member(document, member("n1", "moved"), "voter"),
+        lambda document: set_weight(document, config.name, 4.0),
         set_keyspace(w=3, conflicts="newest"),
         leave,
     ):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.consensus.messages import AppendAnswer, Heartbeat, HeartbeatAnswer
+from kvbus.consensus.messages import AppendResponse, Heartbeat, HeartbeatResponse
 from tests.unit.consensus.test_raft_rules import Replica
 
 
@@ -15,7 +15,7 @@ def beat_times(leader: Replica, seconds: float) -> list[float]:
         beats = [(peer, each) for peer, each in leader.wait(0.1) if isinstance(each, Heartbeat)]
         times += [leader.now - begun] if beats else []
         for peer, beat in beats:
-            leader.hear(peer, HeartbeatAnswer(beat.term, beat.round))
+            leader.hear(peer, HeartbeatResponse(beat.term, beat.round))
     return times
 
 
@@ -23,11 +23,11 @@ def test_idle_leader_sends_three_heartbeats_per_timeout_and_updates_at_once() ->
     leader = Replica()
     term = leader.lead()
     for peer in (1, 2):
-        leader.hear(peer, AppendAnswer(term, leader.group.log.last, True))
+        leader.hear(peer, AppendResponse(term, leader.group.log.last, True))
     beat_times(leader, 1.0)
     assert 9 <= len(beat_times(leader, 3.0)) <= 11
     leader.propose(b"news")
     leader.commit()
     for peer in (1, 2):
-        leader.hear(peer, AppendAnswer(term, leader.group.log.last, True))
+        leader.hear(peer, AppendResponse(term, leader.group.log.last, True))
     assert beat_times(leader, 0.3)[0] == pytest.approx(0.1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.consensus.messages import Append, AppendAnswer, Heartbeat, HeartbeatAnswer
+from kvbus.consensus.messages import AppendEntries, AppendResponse, Heartbeat, HeartbeatResponse
 from kvbus.core.types import NodeIndex
 from tests.unit.consensus.test_raft_rules import Replica, Sent
 
@@ -11,14 +11,14 @@ VALUES = [bytes(10_000)] * 50
 
 def entries(sent: Sent) -> int:
     """Count the entries that are sent to node 1."""
-    return sum(len(each.entries) for peer, each in sent if peer == 1 and isinstance(each, Append))
+    return sum(len(each.entries) for peer, each in sent if peer == 1 and isinstance(each, AppendEntries))
 
 
 def led() -> tuple[Replica, int]:
     replica = Replica()
     term = replica.lead()
     for peer in (1, 2):
-        replica.hear(peer, AppendAnswer(term, 1, True))
+        replica.hear(peer, AppendResponse(term, 1, True))
     return replica, term
 
 
@@ -32,13 +32,13 @@ def beat(replica: Replica, term: int, has: int) -> int:
         if peer == 2:
             continue
         if isinstance(message, Heartbeat):
-            waiting += replica.hear(1, HeartbeatAnswer(term, message.round))
-        elif isinstance(message, Append) and message.previous_index > has:
-            waiting += replica.hear(1, AppendAnswer(term, message.previous_index, False, has, term))
-        elif isinstance(message, Append) and not message.entries:
-            waiting += replica.hear(1, AppendAnswer(term, message.previous_index, True))
+            waiting += replica.hear(1, HeartbeatResponse(term, message.round))
+        elif isinstance(message, AppendEntries) and message.previous_index > has:
+            waiting += replica.hear(1, AppendResponse(term, message.previous_index, False, has, term))
+        elif isinstance(message, AppendEntries) and not message.entries:
+            waiting += replica.hear(1, AppendResponse(term, message.previous_index, True))
         # Otherwise the follower's disk is full, and it does not respond.
-    replica.hear(2, HeartbeatAnswer(term, 0))
+    replica.hear(2, HeartbeatResponse(term, 0))
     return found
 
 
@@ -53,7 +53,7 @@ def test_follower_gets_all_entries_as_soon_as_it_makes_progress() -> None:
     replica.propose(*VALUES)
     for _ in range(300):
         beat(replica, term, 1)
-    assert entries(replica.hear(1, AppendAnswer(term, 2, True))) == len(VALUES) - 1
+    assert entries(replica.hear(1, AppendResponse(term, 2, True))) == len(VALUES) - 1
 
 
 def test_first_append_after_a_reconnect_is_sent_immediately() -> None:
@@ -75,6 +75,6 @@ def test_entries_are_not_resent_to_a_slow_follower_on_every_heartbeat() -> None:
     replica, term = led()
     replica.group.reconnected(NodeIndex(1), replica.out)
     replica._sent()
-    replica.hear(1, AppendAnswer(term, 1, True))
+    replica.hear(1, AppendResponse(term, 1, True))
     assert entries(replica.propose(*VALUES)) == len(VALUES)
-    assert sum(entries(replica.hear(1, HeartbeatAnswer(term, number))) for number in range(5)) == 0
+    assert sum(entries(replica.hear(1, HeartbeatResponse(term, number))) for number in range(5)) == 0

@@ -18,16 +18,16 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
-    Append,
-    AppendAnswer,
+    AppendEntries,
+    AppendResponse,
     Heartbeat,
-    HeartbeatAnswer,
+    HeartbeatResponse,
     Message,
     Outgoing,
     Output,
-    TakeOver,
-    Vote,
-    VoteAnswer,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
 )
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ReadOnly
@@ -47,7 +47,7 @@ class Replica:
         self.disk, self.now = disk or MemoryDisk(), 100.0
         self.engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=lambda: self.now)
         if disk is None:
-            GroupLog(self.engine.raft_log, GROUP, 1).admit()
+            GroupLog(self.engine.raft_log, GROUP, 1).promote()
         if log:
             self.engine.raft_log.append(GROUP, 1, log, [b"%d" % term for term in log])
         self.engine.commit()
@@ -79,10 +79,10 @@ class Replica:
         self.wait(3.0)
         term = self.group.log.term + 1
         for peer in range(1, self.size):
-            self.hear(peer, VoteAnswer(term, True, True))
+            self.hear(peer, VoteResponse(term, True, True))
         self.commit()
         for peer in range(1, self.size):
-            self.hear(peer, VoteAnswer(term, True, False))
+            self.hear(peer, VoteResponse(term, True, False))
         assert self.group.lead is not None
         self.commit()
         return term
@@ -104,10 +104,10 @@ def only(sent: Sent) -> Any:
     return found[1]
 
 
-def ask_vote(replica: Replica, peer: int, vote: Vote) -> bool:
+def ask_vote(replica: Replica, peer: int, vote: RequestVote) -> bool:
     replica.hear(peer, vote)
     # Any other waiting messages are sent with it.
-    answers = [each for to, each in [*replica.commit()] if to == peer and isinstance(each, VoteAnswer)]
+    answers = [each for to, each in [*replica.commit()] if to == peer and isinstance(each, VoteResponse)]
     return answers[-1].is_given
 
 
@@ -119,32 +119,32 @@ def ask_vote(replica: Replica, peer: int, vote: Vote) -> bool:
 )
 def test_vote_is_granted_only_to_an_up_to_date_log(last_term: int, last_index: int, is_given: bool) -> None:
     """5.4.1, "Election restriction"."""
-    assert ask_vote(Replica(log=(1, 2, 2)), 1, Vote(7, last_index, last_term)) is is_given
+    assert ask_vote(Replica(log=(1, 2, 2)), 1, RequestVote(7, last_index, last_term)) is is_given
 
 
 def test_replica_votes_once_per_term_even_across_a_restart() -> None:
     """5.2: "Each server will vote for at most one candidate in a given term"."""
     replica = Replica()
-    assert ask_vote(replica, 1, Vote(5, 0, 0))
+    assert ask_vote(replica, 1, RequestVote(5, 0, 0))
     again = Replica(disk=replica.disk.crash(Random(0)))
-    assert again.hear(2, Vote(5, 0, 0)) == [(2, VoteAnswer(5, False, False))]
-    assert again.hear(1, Vote(5, 0, 0)) == [(1, VoteAnswer(5, True, False))]
-    assert ask_vote(again, 2, Vote(6, 0, 0))
+    assert again.hear(2, RequestVote(5, 0, 0)) == [(2, VoteResponse(5, False, False))]
+    assert again.hear(1, RequestVote(5, 0, 0)) == [(1, VoteResponse(5, True, False))]
+    assert ask_vote(again, 2, RequestVote(6, 0, 0))
 
 
 def test_vote_is_sent_only_once_it_is_durable() -> None:
     """Figure 2: "Updated on stable storage before responding to RPCs"."""
     replica = Replica()
-    assert replica.hear(1, Vote(5, 0, 0)) == []
-    assert replica.commit() == [(1, VoteAnswer(5, True, False))]
+    assert replica.hear(1, RequestVote(5, 0, 0)) == []
+    assert replica.commit() == [(1, VoteResponse(5, True, False))]
 
 
 def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
     """Figure 2, as above. After a power cut, the candidate could otherwise vote for another node in the same term."""
     replica = Replica()
     replica.wait(3.0)
-    assert replica.hear(1, VoteAnswer(1, True, True)) == []
-    replica.hear(1, VoteAnswer(1, True, False))
+    assert replica.hear(1, VoteResponse(1, True, True)) == []
+    replica.hear(1, VoteResponse(1, True, False))
     assert replica.group.lead is None
     replica.commit()
     assert replica.group.lead is not None
@@ -153,10 +153,10 @@ def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
 def test_election_starts_only_after_a_pre_vote_majority() -> None:
     """Thesis 9.6, "Preventing disruptions when a server rejoins the cluster" (PreVote)."""
     replica = Replica(size=5)
-    assert {each for _, each in replica.wait(3.0)} == {Vote(1, 0, 0, is_trial=True)}
-    replica.hear(1, VoteAnswer(1, True, True))
+    assert {each for _, each in replica.wait(3.0)} == {RequestVote(1, 0, 0, is_trial=True)}
+    replica.hear(1, VoteResponse(1, True, True))
     assert (replica.group.log.term, replica.group.log.vote) == (0, 0)
-    replica.hear(2, VoteAnswer(1, True, True))
+    replica.hear(2, VoteResponse(1, True, True))
     assert (replica.group.log.term, replica.group.log.vote) == (1, 1)
 
 
@@ -165,10 +165,10 @@ def test_follower_of_a_live_leader_denies_pre_votes_and_votes() -> None:
     replica = Replica()
     replica.hear(1, Heartbeat(4, 1, 0, 0))
     replica.commit()
-    assert replica.hear(2, Vote(5, 9, 9, is_trial=True)) == [(2, VoteAnswer(4, False, True))]
-    assert replica.hear(2, Vote(5, 9, 9)) == [(2, VoteAnswer(4, False, False))]
+    assert replica.hear(2, RequestVote(5, 9, 9, is_trial=True)) == [(2, VoteResponse(4, False, True))]
+    assert replica.hear(2, RequestVote(5, 9, 9)) == [(2, VoteResponse(4, False, False))]
     replica.now += 1.01
-    assert replica.hear(2, Vote(5, 9, 9, is_trial=True)) == [(2, VoteAnswer(5, True, True))]
+    assert replica.hear(2, RequestVote(5, 9, 9, is_trial=True)) == [(2, VoteResponse(5, True, True))]
     assert replica.group.log.term == 4
 
 
@@ -179,7 +179,7 @@ def test_a_leader_without_a_majority_steps_down() -> None:
     for number in range(20):
         replica.wait(0.1)
         for peer in (1, 2) if number < 10 else (1,):
-            replica.hear(peer, HeartbeatAnswer(term, number))
+            replica.hear(peer, HeartbeatResponse(term, number))
         assert replica.group.lead is not None or number >= 19
     replica.wait(0.2)
     assert replica.group.lead is None
@@ -191,20 +191,20 @@ def test_a_leader_without_a_majority_steps_down() -> None:
 def test_append_is_accepted_only_if_the_previous_entry_matches() -> None:
     """5.3, "Log matching": the consistency check, and the back-off that skips what cannot match."""
     replica = Replica(log=(1, 1, 2, 2))
-    replica.hear(1, Append(5, 6, 4, (5,), (b"x",), 0))
-    assert only(replica.commit()) == AppendAnswer(5, 6, False, 4, 2)
-    assert only(replica.hear(1, Append(5, 4, 4, (5,), (b"x",), 0))) == AppendAnswer(5, 4, False, 3, 2)
-    assert replica.hear(1, Append(5, 2, 1, (3, 5), (b"3", b"x"), 0)) == []
-    assert only(replica.commit()) == AppendAnswer(5, 4, True)
+    replica.hear(1, AppendEntries(5, 6, 4, (5,), (b"x",), 0))
+    assert only(replica.commit()) == AppendResponse(5, 6, False, 4, 2)
+    assert only(replica.hear(1, AppendEntries(5, 4, 4, (5,), (b"x",), 0))) == AppendResponse(5, 4, False, 3, 2)
+    assert replica.hear(1, AppendEntries(5, 2, 1, (3, 5), (b"3", b"x"), 0)) == []
+    assert only(replica.commit()) == AppendResponse(5, 4, True)
     assert replica.group.log.entries(1, 4) == [b"1", b"1", b"3", b"x"]
 
 
 def test_stale_append_does_not_truncate_the_log() -> None:
     """5.3: only "if an existing entry conflicts with a new one" is it deleted, and all that follow it."""
     replica = Replica()
-    replica.hear(1, Append(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
+    replica.hear(1, AppendEntries(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
     replica.commit()
-    assert only(replica.hear(1, Append(1, 0, 0, (1,), (b"a",), 0))) == AppendAnswer(1, 1, True)
+    assert only(replica.hear(1, AppendEntries(1, 0, 0, (1,), (b"a",), 0))) == AppendResponse(1, 1, True)
     assert replica.group.log.last == 3
 
 
@@ -213,11 +213,11 @@ def test_old_term_entry_commits_only_with_an_entry_of_the_current_term() -> None
     replica = Replica(size=5, log=(1, 2))
     term = replica.lead()
     for peer in (1, 2, 3):
-        replica.hear(peer, AppendAnswer(term, 2, True))
+        replica.hear(peer, AppendResponse(term, 2, True))
     assert replica.group.commit == 0
-    replica.hear(1, AppendAnswer(term, 3, True))
+    replica.hear(1, AppendResponse(term, 3, True))
     assert replica.group.commit == 0
-    replica.hear(2, AppendAnswer(term, 3, True))
+    replica.hear(2, AppendResponse(term, 3, True))
     assert replica.group.commit == 3
 
 
@@ -225,8 +225,8 @@ def test_leaders_own_entry_counts_once_it_is_durable() -> None:
     """Thesis 10.2.1, "Writing to the leader's disk in parallel"."""
     replica = Replica()
     term = replica.lead()
-    assert {each.entries for _, each in replica.propose(b"x") if isinstance(each, Append)} <= {(b"x",)}
-    replica.hear(1, AppendAnswer(term, 2, True))
+    assert {each.entries for _, each in replica.propose(b"x") if isinstance(each, AppendEntries)} <= {(b"x",)}
+    replica.hear(1, AppendResponse(term, 2, True))
     assert replica.group.applicable == 1
     replica.commit()
     assert replica.group.applicable == 2
@@ -244,7 +244,7 @@ def test_restarted_follower_catches_up_although_the_log_is_trimmed(
     replica.group.reconnected(NodeIndex(1), replica.out)
     asked = only(replica._sent())
     assert (asked.previous_index, asked.entries) == (10, ())
-    missing = only(replica.hear(1, AppendAnswer(term, 10, False, 8, 1)))
+    missing = only(replica.hear(1, AppendResponse(term, 10, False, 8, 1)))
     assert (missing.previous_index, missing.entries) == (8, (b"1", b""))
 
 
@@ -264,7 +264,7 @@ def test_fully_replicated_large_entries_are_trimmed_at_the_next_heartbeat() -> N
 def leader_with_commit() -> tuple[Replica, int]:
     replica = Replica()
     term = replica.lead()
-    replica.hear(1, AppendAnswer(term, 1, True))
+    replica.hear(1, AppendResponse(term, 1, True))
     replica.engine.raft_log.apply(GROUP, 1, [], [])
     return replica, term
 
@@ -278,12 +278,12 @@ def test_a_read_waits_for_a_round_that_began_after_it() -> None:
     replica, term = leader_with_commit()
     (earlier,) = rounds(replica.wait(0.1))
     replica.group.read("r")
-    assert replica.hear(1, HeartbeatAnswer(term, earlier)) == []
+    assert replica.hear(1, HeartbeatResponse(term, earlier)) == []
     assert replica.out.reads == []
     (later,) = rounds(replica.wait(0.0))
-    replica.hear(2, HeartbeatAnswer(term, earlier))
+    replica.hear(2, HeartbeatResponse(term, earlier))
     assert replica.out.reads == []
-    replica.hear(2, HeartbeatAnswer(term, later))
+    replica.hear(2, HeartbeatResponse(term, later))
     assert replica.out.reads == ["r"]
 
 
@@ -293,9 +293,9 @@ def test_no_read_is_confirmed_before_an_entry_of_the_leaders_term_is_committed()
     term = replica.lead()
     replica.group.read("r")
     (begun,) = rounds(replica.wait(0.1))
-    replica.hear(1, HeartbeatAnswer(term, begun))
+    replica.hear(1, HeartbeatResponse(term, begun))
     assert replica.out.reads == []
-    replica.hear(1, AppendAnswer(term, 1, True))
+    replica.hear(1, AppendResponse(term, 1, True))
     # The read also waits until that entry is applied.
     assert replica.out.reads == []
     replica.engine.raft_log.apply(GROUP, 1, [], [])
@@ -316,24 +316,24 @@ def test_deposed_leader_returns_its_pending_reads() -> None:
 def test_leader_transfer_target_catches_up_and_campaigns_immediately() -> None:
     """Thesis 3.10, "Leadership transfer extension"."""
     replica, term = leader_with_commit()
-    assert not replica.group.hand_over(NodeIndex(2), replica.now, replica.out)
-    assert replica.group.hand_over(NodeIndex(1), replica.now, replica.out)
-    assert (1, TakeOver(term)) in replica._sent()
-    assert not replica.group.takes_proposals(replica.now)
-    assert ask_vote(replica, 1, Vote(term + 1, 1, term, is_handover=True))
+    assert not replica.group.transfer_leadership(NodeIndex(2), replica.now, replica.out)
+    assert replica.group.transfer_leadership(NodeIndex(1), replica.now, replica.out)
+    assert (1, TimeoutNow(term)) in replica._sent()
+    assert not replica.group.accepts_proposals(replica.now)
+    assert ask_vote(replica, 1, RequestVote(term + 1, 1, term, is_handover=True))
     assert replica.group.lead is None
 
     heir = Replica()
     heir.hear(1, Heartbeat(4, 1, 0, 0))
-    heir.hear(1, TakeOver(4))
-    assert (2, Vote(5, 0, 0, is_handover=True)) in heir.commit()
+    heir.hear(1, TimeoutNow(4))
+    assert (2, RequestVote(5, 0, 0, is_handover=True)) in heir.commit()
 
 
 def test_failed_leader_transfer_is_aborted_after_an_election_timeout() -> None:
     """Thesis 3.10: "If leadership transfer does not complete after about an election timeout, the prior leader …"."""
     replica, _ = leader_with_commit()
-    replica.group.hand_over(NodeIndex(1), replica.now, replica.out)
-    assert replica.group.takes_proposals(replica.now + 1.0)
+    replica.group.transfer_leadership(NodeIndex(1), replica.now, replica.out)
+    assert replica.group.accepts_proposals(replica.now + 1.0)
 
 
 # ── full disks ──
@@ -363,7 +363,7 @@ def test_leader_steps_down_if_followers_may_have_an_entry_it_failed_to_append(si
 def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
     replica = Replica()
     fill(replica)
-    replica.hear(1, Vote(1, 0, 0))
+    replica.hear(1, RequestVote(1, 0, 0))
     fail_to_commit(replica)
     assert replica.hear(2, Heartbeat(3, 1, 0, 0)) == []
     assert (replica.group.leader, replica.group.log.term) == (2, 0)
@@ -371,10 +371,10 @@ def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
 
 def test_entries_restored_by_a_full_disk_rollback_are_not_committed() -> None:
     replica = Replica()
-    replica.hear(1, Append(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
+    replica.hear(1, AppendEntries(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
     replica.commit()
     fill(replica)
-    replica.hear(2, Append(2, 0, 0, (2, 2, 2), (b"x" * 5000, b"y", b"z"), 3))
+    replica.hear(2, AppendEntries(2, 0, 0, (2, 2, 2), (b"x" * 5000, b"y", b"z"), 3))
     fail_to_commit(replica)
     assert [replica.group.log.term_at(index) for index in (1, 2, 3)] == [1, 1, 1]
     assert replica.group.applicable == 0
@@ -385,7 +385,7 @@ def test_entries_are_reapplied_after_a_full_disk_rollback() -> None:
     replica.commit()
     replica.propose(b"x")
     replica.commit()
-    replica.hear(1, AppendAnswer(term, 2, True))
+    replica.hear(1, AppendResponse(term, 2, True))
     replica.engine.raft_log.apply(GROUP, 2, [b"k"], [b"v" * 5000])
     fill(replica)
     fail_to_commit(replica)

@@ -10,7 +10,7 @@ import pytest
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Leader, Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Append, AppendAnswer, Heartbeat, Output, Vote, VoteAnswer
+from kvbus.consensus.messages import AppendEntries, AppendResponse, Heartbeat, Output, RequestVote, VoteResponse
 from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects, Tick
@@ -47,14 +47,14 @@ class Follower:
         self.disk = disk or MemoryDisk()
         self.engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
         if is_voter:
-            GroupLog(self.engine.raft_log, 0, 1).admit()
+            GroupLog(self.engine.raft_log, 0, 1).promote()
         members = [NodeIndex(node) for node in range(3)]
         self.group = Group(0, ME, members, self.engine.raft_log, 0.0, random=Random(1), timing=Timing(), start=1 << 16)
         nodes = [Member(name=f"n{number}", client="", peer="", gossip="") for number in range(3)]
         topology = Topology.first(members=nodes, partitions=1, replicas=3)
         self.snapshots = Snapshots(self.engine, {0: self.group}, [SPACE], topology)
         self.snapshots.recover(0)
-        self.hear(Append(5, 0, 0, (), (), 0))
+        self.hear(AppendEntries(5, 0, 0, (), (), 0))
 
     def hear(self, message: Any) -> Any:
         out = Output()
@@ -64,7 +64,7 @@ class Follower:
 
     def take(self, payload: bytes) -> Output:
         out = Output()
-        self.snapshots.take(LEADER, 0, payload, out, Effects())
+        self.snapshots.handle_part(LEADER, 0, payload, out, Effects())
         return out
 
     def commit(self) -> Effects:
@@ -84,9 +84,9 @@ def test_repeated_snapshot_discards_no_entries() -> None:
     follower = Follower()
     follower.take(part(0, b"k"))
     follower.commit()
-    assert follower.hear(Append(5, 10, 5, (5,), (b"",), 10)).at == 11
+    assert follower.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10)).at == 11
     (again,) = follower.take(part(0, b"k")).messages
-    assert again.message == AppendAnswer(5, 10, True, learner=follower.group.log.learner)
+    assert again.message == AppendResponse(5, 10, True, learner=follower.group.log.learner)
     assert follower.group.log.last == 11
     assert follower.keys == [b"k"]
 
@@ -100,27 +100,27 @@ def test_snapshot_part_is_acknowledged_once_it_is_durable() -> None:
 
 def test_voter_receiving_a_snapshot_votes_but_does_not_campaign_or_append() -> None:
     follower = Follower(is_voter=True)
-    follower.hear(Append(5, 0, 0, (1, 1), (b"", b""), 0))
+    follower.hear(AppendEntries(5, 0, 0, (1, 1), (b"", b""), 0))
     follower.take(part(0, b"k", is_last=False))
     follower.commit()
     for each in (follower, Follower(follower.disk.crash(Random(2)))):
         log = each.group.log
         assert (log.learner, log.is_whole, log.last) == (0, False, 10)
-        refusal = each.hear(Append(5, 10, 5, (5,), (b"",), 10))
+        refusal = each.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10))
         assert (refusal.is_accepted, refusal.hint) == (False, 0)
         out = Output()
         each.group.tick(100.0, out)
         assert (out.messages, each.group.applicable) == ([], 0)
         for last_index, is_given in ((9, False), (10, True)):
-            each.group.step(NodeIndex(1), Vote(6, last_index, 5, is_trial=True), 100.0, out)
-            assert out.messages[-1].message == VoteAnswer(6 if is_given else 5, is_given, True)
+            each.group.step(NodeIndex(1), RequestVote(6, last_index, 5, is_trial=True), 100.0, out)
+            assert out.messages[-1].message == VoteResponse(6 if is_given else 5, is_given, True)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_voter_never_treats_a_partial_snapshot_as_complete_after_a_power_cut(seed: int) -> None:
     follower = Follower(is_voter=True)
     for number, key in enumerate((b"a", b"b", b"c")):
-        follower.hear(Append(5, number, 5 if number else 0, (5,), (key,), 0))
+        follower.hear(AppendEntries(5, number, 5 if number else 0, (5,), (key,), 0))
     follower.engine.raft_log.apply(0, 3, [HEAD + b"old"], [b"\3" + bytes(7) + b"v"])
     follower.commit()
     random = Random(seed)
@@ -137,7 +137,7 @@ def test_voter_never_treats_a_partial_snapshot_as_complete_after_a_power_cut(see
 
 def test_learner_reports_lost_entries() -> None:
     follower = Follower()
-    first = follower.hear(Append(5, 0, 0, (5, 5), (b"", b""), 0)).learner
+    first = follower.hear(AppendEntries(5, 0, 0, (5, 5), (b"", b""), 0)).learner
     follower.take(part(0, b"k"))
     assert follower.group.log.learner > first
 
@@ -148,10 +148,10 @@ def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     log.save(5, 1)
     log.append(1, [5] * 20, [b""] * 20)
     lead = Leader(log, [ME], 0.0)
-    lead.answered(ME, AppendAnswer(5, 20, True))
-    lead.answered(ME, AppendAnswer(5, 20, False, hint=10, hint_term=5))
+    lead.handle_append_response(ME, AppendResponse(5, 20, True))
+    lead.handle_append_response(ME, AppendResponse(5, 20, False, hint=10, hint_term=5))
     message = lead.next_append(ME, 0)
-    assert isinstance(message, Append)
+    assert isinstance(message, AppendEntries)
     assert (message.previous_index, len(message.entries)) == (10, 10)
     assert lead.followers[ME].match == 10
 
@@ -165,9 +165,9 @@ def test_promoted_learner_votes_for_no_other_leader_in_its_term() -> None:
 def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     log, start = Follower(is_voter=True).group.log, 77
     leader = Leader(log, [LEADER], 0.0)
-    assert leader.hears(LEADER, start, 1.0)
+    assert leader.record_response(LEADER, start, 1.0)
     follower = leader.followers[LEADER]
     follower.admitted_by = follower.match = 1
-    leader.hears(LEADER, 0, 1.1)
-    ((_, heartbeat),) = leader.beat(1.2, Timing(), commit=1)
+    leader.record_response(LEADER, 0, 1.1)
+    ((_, heartbeat),) = leader.start_heartbeat_round(1.2, Timing(), commit=1)
     assert heartbeat.admitted == start

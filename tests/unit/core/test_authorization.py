@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.core.authorization import ROLES, Grant, Withdrawn
+from kvbus.core.authorization import ROLES, Grant, RevokedGrant
 from kvbus.errors import Unauthorized
 
 
@@ -46,7 +46,7 @@ def test_client_restricted_to_keyspaces_cannot_use_others() -> None:
 
 
 def test_client_with_revoked_credentials_is_notified() -> None:
-    Withdrawn().check("hello", {})
+    RevokedGrant().check("hello", {})
     for op in ("get", "stats", "topology"):
         with pytest.raises(Unauthorized, match="withdrawn"):
-            Withdrawn().check(op, {})
+            RevokedGrant().check(op, {})

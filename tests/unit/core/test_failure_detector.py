@@ -14,7 +14,7 @@ def accused(heartbeat: Heartbeat = (1, 5)) -> FailureDetector:
     detector = FailureDetector(ME)
     detector.begin_round((1, 1), 0)
     for witness in (FIRST, SECOND):
-        detector.take(witness, [(1, 1), heartbeat, (1, 9), (1, 9)], 1 << ACCUSED)
+        detector.merge(witness, [(1, 1), heartbeat, (1, 9), (1, 9)], 1 << ACCUSED)
     return detector
 
 
@@ -25,19 +25,19 @@ def test_two_suspicions_of_the_current_heartbeat_mark_a_node_down() -> None:
 def test_higher_heartbeat_from_any_node_clears_all_suspicions() -> None:
     for higher in ((1, 6), (2, 1)):
         detector = accused()
-        detector.take(FIRST, [(1, 1), higher, (1, 10), (1, 9)], 0)
+        detector.merge(FIRST, [(1, 1), higher, (1, 10), (1, 9)], 0)
         assert detector.verdict(ACCUSED) == Verdict("up", ())
 
 
 def test_suspicion_of_an_old_heartbeat_is_ignored() -> None:
     detector = accused((1, 6))
-    detector.take(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 1 << ACCUSED)
+    detector.merge(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 1 << ACCUSED)
     assert detector.verdict(ACCUSED) == Verdict("suspect", (SECOND,))
 
 
 def test_only_a_newer_digest_withdraws_a_suspicion() -> None:
     detector = accused()
-    detector.take(FIRST, [(1, 1), (1, 5), (1, 8), (1, 9)], 0)
+    detector.merge(FIRST, [(1, 1), (1, 5), (1, 8), (1, 9)], 0)
     assert detector.verdict(ACCUSED) == DOWN
-    detector.take(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 0)
+    detector.merge(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 0)
     assert detector.verdict(ACCUSED) == Verdict("suspect", (SECOND,))

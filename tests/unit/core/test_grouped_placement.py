@@ -16,14 +16,14 @@ from kvbus.core.locator import Locator
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, RequestColumns
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import joined, leaving, taken
+from kvbus.core.topology.changes import add_member, decommission, transfer_ownership
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import write_configs
 from kvbus.local.folder import planned_node
 from kvbus.node.assembly import layout
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.requests.calls import parts
+from kvbus_modes.cp.requests.calls import split_operations
 
 AP, CP = Keyspace(name="default"), Keyspace(name="bank", mode="cp")
 
@@ -110,7 +110,7 @@ def test_operations_of_one_group_share_a_log_entry_up_to_a_size_limit() -> None:
     columns.calls = [Call(ClientOrigin(b"", False), 0, "mput", "put", 300, True)] * 300
 
     def asked(limits: Limits) -> list[tuple[int, int]]:
-        found = parts(columns, Locator(shared, CP), shared.raft_group_of, limits)
+        found = split_operations(columns, Locator(shared, CP), shared.raft_group_of, limits)
         return [(each.group, len(each.keys)) for _, each in found]
 
     assert [group for group, _ in sorted(asked(Limits()))] == list(range(0, 64, 8))
@@ -123,7 +123,7 @@ def test_the_groups_stay_evenly_spread_as_members_come_and_go() -> None:
     changes = [*(("joined", i) for i in range(3, 9)), ("leaving", 1), ("leaving", 4), ("joined", 9)]
     for kind, i in changes:
         member = Member(name=f"n{i}", client=f"tcp://c{i}:1", peer="", gossip="")
-        after = joined(document, member, "") if kind == "joined" else leaving(document, member.name)
+        after = add_member(document, member, "") if kind == "joined" else decommission(document, member.name)
         document = replace(after, owners=after.goal)
         held = Counter(node for row in document.owners[::8] for node in row)
         staying = [node for node in document.living() if not document.entries[node].is_leaving]
@@ -133,9 +133,9 @@ def test_the_groups_stay_evenly_spread_as_members_come_and_go() -> None:
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_groups_have_leaders_while_a_cluster_grows_to_its_replication_factor(nodes: int) -> None:
     growing = topology(nodes)
-    document = joined(growing.state, Member(name="n9", client="", peer="", gossip=""), "")
+    document = add_member(growing.state, Member(name="n9", client="", peer="", gossip=""), "")
     for partition in range(64):
-        document = taken(document, NodeIndex(nodes), [partition])
+        document = transfer_ownership(document, NodeIndex(nodes), [partition])
         growing.renew(document)
         led = Counter(growing.raft_owners[group][0] for group in range(0, 64, 8))
         assert sum(led.values()) == 8

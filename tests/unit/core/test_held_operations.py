@@ -30,16 +30,16 @@ class Desk:
         for fields in requests:
             self.intake.add(ClientOrigin(client, False), dumps(fields))
         tick = Tick(self.now, 0)
-        self.refused += [(call.id, call.error.code) for call in self.intake.hand_over(tick) if call.error]
+        self.refused += [(call.id, call.error.code) for call in self.intake.drain_into(tick) if call.error]
         return self.began(tick.requests)
 
     def answer(self, *ids: int) -> list[RequestColumns]:
         """Complete requests and return the operations that start as a result."""
-        return self.began(self.held.next([self.calls.pop(number) for number in ids], self.now))
+        return self.began(self.held.release([self.calls.pop(number) for number in ids], self.now))
 
     def began(self, found: list[RequestColumns]) -> list[RequestColumns]:
         self.calls |= {call.id: call for columns in found for call in columns.calls}
-        self.held.look(self.now, Effects())
+        self.held.expire(self.now, Effects())
         return found
 
 
@@ -112,10 +112,10 @@ def test_wait_is_deducted_from_the_deadline_and_expired_operations_are_rejected(
     desk, out = Desk(), Effects()
     desk.send(put(1, deadline_ms=60_000), put(2, deadline_ms=1000), put(3, deadline_ms=9000))
     desk.now = 0.8
-    desk.held.look(desk.now, out)
+    desk.held.expire(desk.now, out)
     (late,) = out.replies
     assert (late.id, late.errors[0][1].code, late.errors[0][1].definite) == (2, "overloaded", True)
-    assert desk.held.next([late], desk.now) == []
+    assert desk.held.release([late], desk.now) == []
     (columns,) = desk.answer(1)
     assert 7000 < columns.options.deadline_ms < 8051
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.core.faults.partition_spec import directed_ways, parted_ways
+from kvbus.core.faults.partition_spec import parse_directions, parse_partition
 from kvbus.errors import ConfigError
 
 NAMES = ("n1", "n2", "n3")
@@ -22,12 +22,12 @@ NAMES = ("n1", "n2", "n3")
     ],
 )
 def test_spec_blocks_exactly_the_expected_directions(text: str, ways: list[str]) -> None:
-    assert ["".join(way) for way in parted_ways(text, NAMES)] == ways
+    assert ["".join(way) for way in parse_partition(text, NAMES)] == ways
 
 
 def test_a_star_means_all_nodes() -> None:
-    assert directed_ways("* -> n1", NAMES) == [("n2", "n1"), ("n3", "n1")]
-    assert len(directed_ways("* -> *", NAMES)) == 6
+    assert parse_directions("* -> n1", NAMES) == [("n2", "n1"), ("n3", "n1")]
+    assert len(parse_directions("* -> *", NAMES)) == 6
 
 
 @pytest.mark.parametrize(
@@ -35,4 +35,4 @@ def test_a_star_means_all_nodes() -> None:
 )
 def test_spec_that_blocks_nothing_is_rejected_with_a_syntax_hint(text: str) -> None:
     with pytest.raises(ConfigError, match="write sides as"):
-        parted_ways(text, NAMES)
+        parse_partition(text, NAMES)

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import joined, lost, weighed
+from kvbus.core.topology.changes import add_member, force_remove_members, set_weight
 from kvbus.core.topology.document import Document, decode_document
-from kvbus.core.topology.paxos import DOCUMENT, Change, Kept, Paxos
+from kvbus.core.topology.paxos import DOCUMENT, Change, Paxos, PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum
 
@@ -35,7 +35,7 @@ class Cluster:
         self.rng, self.now = Random(seed), 0.0
         self.under_way: list[tuple[int, int, bytes]] = []
         self.decided: dict[int, Document] = {}
-        self.kept = {i: Kept(document=first(nodes), voter=f"v{i}") for i in range(nodes)}
+        self.kept = {i: PaxosState(document=first(nodes), voter=f"v{i}") for i in range(nodes)}
         self.nodes = {i: self.start(i) for i in range(nodes)}
         self.loss = 0.0
         self.cut_off: int | None = None
@@ -43,7 +43,7 @@ class Cluster:
     def start(self, i: int) -> Paxos:
         return Paxos(NodeIndex(i), self.kept[i], partial(self.save, i), Random(f"{i} {self.rng.random()}"))
 
-    def save(self, i: int, kept: Kept) -> bool:
+    def save(self, i: int, kept: PaxosState) -> bool:
         if self.loss and self.rng.random() < 0.05:
             return False
         self.kept[i] = kept
@@ -65,9 +65,9 @@ class Cluster:
             if frame[0] == DOCUMENT:
                 node.learn(decode_document(frame[1:]))
             else:
-                node.take(NodeIndex(sender), frame, self.now, partial(self.send, to))
+                node.receive(NodeIndex(sender), frame, self.now, partial(self.send, to))
         for i, node in self.nodes.items():
-            node.proceed(self.now, partial(self.send, i))
+            node.poll(self.now, partial(self.send, i))
 
     def ask(self, i: int, apply: Callable[[Document], Document], deadline: float = 1e9) -> Outcome:
         outcome: Outcome = []
@@ -87,23 +87,23 @@ def run(cluster: Cluster, outcomes: list[Outcome]) -> None:
 def test_each_epoch_has_one_document_and_every_change_is_applied(seed: int) -> None:
     cluster = Cluster(3 + seed % 3, seed)
     rng = cluster.rng
-    outcomes = [cluster.ask(0, lambda document: weighed(document, "n0", 2.0))]
+    outcomes = [cluster.ask(0, lambda document: set_weight(document, "n0", 2.0))]
     run(cluster, outcomes)
     # From now on each member is identified by its voter id, and a minority may lose its Paxos state.
     assert [entry.voter for entry in cluster.decided[2].entries] == [f"v{i}" for i in cluster.nodes]
     cluster.loss = 0.2
     for round_ in range(5):
         i = rng.randrange(len(cluster.nodes))
-        outcomes.append(cluster.ask(i, partial(weighed, name=f"n{i}", weight=round_ + 2.0)))
+        outcomes.append(cluster.ask(i, partial(set_weight, name=f"n{i}", weight=round_ + 2.0)))
         for _ in range(rng.randint(0, 20)):
             cluster.step()
         broken = rng.randrange(len(cluster.nodes))
         if not cluster.nodes[broken].changes:
             if rng.random() < 0.5:
-                cluster.kept[broken] = Kept(document=first(len(cluster.nodes)), voter=f"v{broken} {round_}")
+                cluster.kept[broken] = PaxosState(document=first(len(cluster.nodes)), voter=f"v{broken} {round_}")
             cluster.nodes[broken] = cluster.start(broken)
             voter = cluster.kept[broken].voter
-            outcomes.append(cluster.ask(broken, partial(joined, member=member(f"n{broken}"), voter=voter)))
+            outcomes.append(cluster.ask(broken, partial(add_member, member=member(f"n{broken}"), voter=voter)))
         run(cluster, outcomes)
     assert len(cluster.decided) > 5
 
@@ -112,9 +112,9 @@ def test_first_change_needs_all_members_and_names_the_unresponsive_ones() -> Non
     cluster = Cluster(3, 1)
     asked: set[int] = set()
     node = cluster.nodes[0]
-    outcome = cluster.ask(0, lambda document: weighed(document, "n1", 2.0), deadline=5.0)
+    outcome = cluster.ask(0, lambda document: set_weight(document, "n1", 2.0), deadline=5.0)
     for tenth in range(60):
-        node.proceed(tenth / 10, lambda to, frame: asked.add(to))
+        node.poll(tenth / 10, lambda to, frame: asked.add(to))
     assert asked == {1, 2}
     (refusal,) = outcome
     assert isinstance(refusal, NoQuorum)
@@ -124,8 +124,8 @@ def test_first_change_needs_all_members_and_names_the_unresponsive_ones() -> Non
 
 def test_member_removed_or_replaced_by_the_first_change_need_not_agree() -> None:
     for change in (
-        lambda document: lost(document, "n2"),
-        lambda document: joined(document, replace(member("n2"), peer="elsewhere"), "another"),
+        lambda document: force_remove_members(document, "n2"),
+        lambda document: add_member(document, replace(member("n2"), peer="elsewhere"), "another"),
     ):
         cluster = Cluster(3, 1)
         cluster.cut_off = 2
@@ -134,7 +134,8 @@ def test_member_removed_or_replaced_by_the_first_change_need_not_agree() -> None
 
 
 @pytest.mark.parametrize(
-    ("nodes", "change"), [(3, partial(weighed, name="n2", weight=2.0)), (2, partial(lost, name="n1"))]
+    ("nodes", "change"),
+    [(3, partial(set_weight, name="n2", weight=2.0)), (2, partial(force_remove_members, name="n1"))],
 )
 def test_any_other_first_change_needs_all_members(nodes: int, change: Callable[[Document], Document]) -> None:
     cluster = Cluster(nodes, 1)
@@ -148,6 +149,6 @@ def test_any_other_first_change_needs_all_members(nodes: int, change: Callable[[
 def test_members_that_force_remove_each_other_decide_one_document(seed: int) -> None:
     cluster = Cluster(3, seed)
     cluster.loss = 0.3
-    outcomes = [cluster.ask(i, partial(lost, name=f"n{(i + 1) % 3}"), deadline=40) for i in range(3)]
+    outcomes = [cluster.ask(i, partial(force_remove_members, name=f"n{(i + 1) % 3}"), deadline=40) for i in range(3)]
     run(cluster, outcomes)
     assert 2 in cluster.decided

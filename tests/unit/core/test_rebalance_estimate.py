@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvbus.core.topology.rebalance_estimate import Pace
+from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
 
 
 def left_after(*looks: tuple[float, int]) -> int:
-    pace = Pace()
+    pace = RebalanceEstimate()
     for now, left in looks:
-        pace.note(left, now)
+        pace.update(left, now)
     return pace.seconds_left
 
 

@@ -14,7 +14,7 @@ from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, RequestColumns
 from kvbus.core.topology import Member, Topology, changes
-from kvbus.core.topology.changes import joined, progressed, wanted
+from kvbus.core.topology.changes import add_member, advance_moves, partitions_to_copy
 from kvbus.core.types import NodeIndex
 
 
@@ -87,7 +87,7 @@ def test_document_reports_a_member_as_leaving_until_it_has_left() -> None:
         found = cast("list[dict[str, object]]", topology.document({}, verdicts, {})["nodes"])
         return [entry["name"] for entry in found if entry.get("leaving")]
 
-    topology.renew(changes.leaving(topology.state, "n2"))
+    topology.renew(changes.decommission(topology.state, "n2"))
     assert leaving() == ["n2"]
     left = replace(topology.state.entries[2], is_gone=True)
     topology.renew(replace(topology.state.next(), entries=topology.state.with_entry(NodeIndex(2), left)))
@@ -125,12 +125,12 @@ def test_located_operations_are_grouped_by_replica_set_and_keep_their_order(coun
 def test_target_finishes_moves_and_starts_others_in_one_document() -> None:
     founders = members(3)
     document = Topology.first(members=founders, partitions=16, replicas=3).state
-    document = joined(document, Member(name="n3", client="c3", peer="p3", gossip="g3"), "")
-    me, mine = NodeIndex(3), wanted(document, NodeIndex(3))
-    begun = progressed(document, me, [], mine[:2])
-    both = progressed(begun, me, mine[:2], mine[2:5])
+    document = add_member(document, Member(name="n3", client="c3", peer="p3", gossip="g3"), "")
+    me, mine = NodeIndex(3), partitions_to_copy(document, NodeIndex(3))
+    begun = advance_moves(document, me, [], mine[:2])
+    both = advance_moves(begun, me, mine[:2], mine[2:5])
     assert [each.epoch - document.epoch for each in (begun, both)] == [1, 2]
     assert [sorted(each.moves) for each in (begun, both)] == [mine[:2], mine[2:5]]
-    assert progressed(both, me, mine[:2], mine[2:5]) is both
-    ended = progressed(both, me, mine[2:5], mine[2:5])
+    assert advance_moves(both, me, mine[:2], mine[2:5]) is both
+    ended = advance_moves(both, me, mine[2:5], mine[2:5])
     assert (ended.epoch, ended.moves) == (both.epoch + 1, {})

@@ -9,7 +9,17 @@ from math import ceil, floor
 import pytest
 
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import finished, gone, joined, leaving, lost, moving, taken, wanted, weighed
+from kvbus.core.topology.changes import (
+    add_member,
+    decommission,
+    finish_decommission,
+    finish_moves,
+    force_remove_members,
+    partitions_to_copy,
+    pending_moves,
+    set_weight,
+    transfer_ownership,
+)
 from kvbus.core.topology.document import Document, Move
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest
@@ -28,14 +38,14 @@ def first(nodes: int, partitions: int = 64) -> Document:
 
 def carried_out(document: Document) -> Document:
     """Let all target nodes take over their partitions, two at a time."""
-    while moving(document):
+    while pending_moves(document):
         before = document
         for node in document.living():
-            document = taken(document, node, wanted(document, node)[:2])
+            document = transfer_ownership(document, node, partitions_to_copy(document, node)[:2])
         changed = [(old, new) for old, new in zip(before.owners, document.owners, strict=True) if set(old) != set(new)]
         assert all(len(set(old) - set(new)) <= 1 and len(set(new)) == len(new) for old, new in changed)
         for node in document.living():
-            document = finished(document, node, list(document.moves))
+            document = finish_moves(document, node, list(document.moves))
         assert document is not before
     return document
 
@@ -55,7 +65,7 @@ def moved(before: Document, after: Document) -> int:
 
 def test_new_member_owns_its_share_only_after_copying_and_little_else_moves() -> None:
     before = first(3)
-    after = joined(before, member("n4"), "v4")
+    after = add_member(before, member("n4"), "v4")
     assert after.epoch == before.epoch + 1
     assert (after.owners, after.moves) == (before.owners, {})
     after = carried_out(after)
@@ -67,72 +77,72 @@ def test_new_member_owns_its_share_only_after_copying_and_little_else_moves() ->
 
 def test_leaving_member_stays_an_owner_until_its_data_are_copied() -> None:
     before = first(4)
-    after = leaving(before, "n4")
+    after = decommission(before, "n4")
     assert after.owners == before.owners
-    assert gone(after, N4) is after
+    assert finish_decommission(after, N4) is after
     done = carried_out(after)
     assert copies(done) == {"n1": 64, "n2": 64, "n3": 64}
     assert moved(before, done) == copies(before)["n4"]
-    assert gone(done, N4).living() == [0, 1, 2]
-    assert gone(before, N4) is before
+    assert finish_decommission(done, N4).living() == [0, 1, 2]
+    assert finish_decommission(before, N4) is before
 
 
 def test_a_member_of_twice_the_weight_gets_twice_the_share() -> None:
-    after = carried_out(weighed(first(6), "n1", 2.0))
+    after = carried_out(set_weight(first(6), "n1", 2.0))
     found, share = copies(after), 192 / 7
     assert is_fair(found["n1"], 2 * share)
     assert all(is_fair(found[f"n{i}"], share) for i in range(2, 7)), found
 
 
 def test_only_one_replica_of_a_partition_moves_at_a_time() -> None:
-    document = joined(joined(first(3), member("n4"), "v4"), member("n5"), "v5")
+    document = add_member(add_member(first(3), member("n4"), "v4"), member("n5"), "v5")
     n5 = NodeIndex(4)
-    both = next(each for each in wanted(document, N4) if each in wanted(document, n5))
-    document = taken(document, N4, [both])
-    assert both not in wanted(document, n5)
-    assert taken(document, n5, [both]) is document
-    document = finished(document, N4, [both])
+    both = next(each for each in partitions_to_copy(document, N4) if each in partitions_to_copy(document, n5))
+    document = transfer_ownership(document, N4, [both])
+    assert both not in partitions_to_copy(document, n5)
+    assert transfer_ownership(document, n5, [both]) is document
+    document = finish_moves(document, N4, [both])
     assert document.moves == {}
-    assert taken(document, n5, [both]).moves[both].taker == n5
+    assert transfer_ownership(document, n5, [both]).moves[both].target == n5
 
 
 def test_node_cannot_take_over_or_finish_another_nodes_move() -> None:
-    document = joined(first(3), member("n4"), "v4")
-    foreign = next(each for each in range(64) if each not in wanted(document, N4))
-    assert taken(document, N4, [foreign]) is document
-    mine = wanted(document, N4)[0]
-    document = taken(document, N4, [mine])
-    assert finished(document, NodeIndex(0), [mine]) is document
+    document = add_member(first(3), member("n4"), "v4")
+    foreign = next(each for each in range(64) if each not in partitions_to_copy(document, N4))
+    assert transfer_ownership(document, N4, [foreign]) is document
+    mine = partitions_to_copy(document, N4)[0]
+    document = transfer_ownership(document, N4, [mine])
+    assert finish_moves(document, NodeIndex(0), [mine]) is document
 
 
 def test_force_removed_replicas_have_no_source_and_older_requests_do_not_count() -> None:
     before = first(4)
-    after = lost(before, "n4")
+    after = force_remove_members(before, "n4")
     assert after.living() == [0, 1, 2]
-    chosen = wanted(after, NodeIndex(0))[0]
-    after = taken(after, NodeIndex(0), [chosen])
+    chosen = partitions_to_copy(after, NodeIndex(0))[0]
+    after = transfer_ownership(after, NodeIndex(0), [chosen])
     assert after.moves == {chosen: Move(NodeIndex(0), None, after.epoch)}
     assert after.least == after.epoch
-    assert lost(after, "n4") is after
+    assert force_remove_members(after, "n4") is after
 
 
 def test_force_removing_one_of_three_members_leaves_two_replicas_at_once() -> None:
-    after = lost(first(3), "n2")
+    after = force_remove_members(first(3), "n2")
     assert {len(row) for row in after.owners} == {2}
     assert after.least == after.epoch
-    assert moving(after) == []
+    assert pending_moves(after) == []
 
 
 def test_a_member_that_comes_back_at_another_address_moves_nothing() -> None:
     before = first(3)
-    after = joined(before, replace(member("n2"), peer="elsewhere"), "v2")
+    after = add_member(before, replace(member("n2"), peer="elsewhere"), "v2")
     assert (after.owners, after.goal, len(after.entries)) == (before.owners, before.goal, 3)
     assert after.entries[1].member.peer == "elsewhere"
-    assert joined(after, after.entries[1].member, "v2") is after
+    assert add_member(after, after.entries[1].member, "v2") is after
 
 
 def test_reused_name_of_a_force_removed_member_gets_a_new_id() -> None:
-    after = joined(lost(first(4), "n4"), member("n4"), "new")
+    after = add_member(force_remove_members(first(4), "n4"), member("n4"), "new")
     assert after.living() == [0, 1, 2, 4]
     assert after.named("n4") == 4
 
@@ -140,13 +150,13 @@ def test_reused_name_of_a_force_removed_member_gets_a_new_id() -> None:
 def test_invalid_change_is_rejected_with_the_fix() -> None:
     document = first(3)
     with pytest.raises(BadRequest, match=r"no member is called 'n9'; there are: n1, n2, n3"):
-        leaving(document, "n9")
+        decommission(document, "n9")
     with pytest.raises(BadRequest, match=r"each key would have 2 replicas instead of 3; add a node first"):
-        leaving(document, "n1")
+        decommission(document, "n1")
     with pytest.raises(BadRequest, match=r"no member is called"):
-        weighed(document, "n9", 2.0)
+        set_weight(document, "n9", 2.0)
     alone = first(1)
     with pytest.raises(BadRequest, match=r"n1 has the only replica of some keys"):
-        lost(alone, "n1")
+        force_remove_members(alone, "n1")
     with pytest.raises(BadRequest, match=r"it is the only member"):
-        leaving(alone, "n1")
+        decommission(alone, "n1")

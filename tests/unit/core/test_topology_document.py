@@ -9,9 +9,9 @@ from functools import partial
 import pytest
 
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import joined, lost, taken, wanted
+from kvbus.core.topology.changes import add_member, force_remove_members, partitions_to_copy, transfer_ownership
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
-from kvbus.core.topology.paxos import Kept
+from kvbus.core.topology.paxos import PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.topology_file import TopologyFile
@@ -27,13 +27,13 @@ def known(nodes: int) -> Document:
     members = [member(f"n{i}") for i in range(nodes)]
     document = Topology.first(members=members, partitions=8, replicas=3, raft_groups=4).state
     for i, each in enumerate(members):
-        document = joined(document, each, f"v{i}")
+        document = add_member(document, each, f"v{i}")
     return document
 
 
 def test_document_round_trips_after_joins_and_departures() -> None:
-    document = joined(lost(known(4), "n2"), member("n9"), "v9")
-    document = taken(document, NodeIndex(4), wanted(document, NodeIndex(4))[:2])
+    document = add_member(force_remove_members(known(4), "n2"), member("n9"), "v9")
+    document = transfer_ownership(document, NodeIndex(4), partitions_to_copy(document, NodeIndex(4))[:2])
     assert document.moves
     assert decode_document(document.encode()) == document
 
@@ -76,19 +76,19 @@ def test_the_first_change_needs_all_members() -> None:
 def test_restart_keeps_the_votes_and_a_copied_directory_gets_a_new_voter_id() -> None:
     disk, mint = MemoryDisk(), partial(next, iter(["first", "second"]))
     document = known(3)
-    kept = Kept(document=document, voter="v0", promised=(3, 1), accepted=(2, 0), value=document.next())
+    kept = PaxosState(document=document, voter="v0", promised=(3, 1), accepted=(2, 0), value=document.next())
     TopologyFile(disk, "data", mint).save(kept)
     again = TopologyFile(disk, "data", mint)
     assert again.read() == document
     assert again.start(document, is_copy=False) == kept
-    assert again.start(document, is_copy=True) == Kept(document=document, voter="first")
+    assert again.start(document, is_copy=True) == PaxosState(document=document, voter="first")
     # Votes for an epoch that is already decided are obsolete.
-    assert again.start(document.next(), is_copy=False) == Kept(document=document.next(), voter="v0")
+    assert again.start(document.next(), is_copy=False) == PaxosState(document=document.next(), voter="v0")
 
 
 def test_a_corrupt_file_is_rejected_and_names_the_fix() -> None:
     disk = MemoryDisk()
-    TopologyFile(disk, "data").save(Kept(document=known(3), voter="v0"))
+    TopologyFile(disk, "data").save(PaxosState(document=known(3), voter="v0"))
     disk.replace("topology.json", disk.read("topology.json").replace(b'"n1"', b'"n7"', 1))
     with pytest.raises(CorruptionError, match="copy the file from another node"):
         TopologyFile(disk, "data").read()
@@ -97,5 +97,5 @@ def test_a_corrupt_file_is_rejected_and_names_the_fix() -> None:
 def test_epoch_1_follows_from_the_configuration_regardless_of_votes() -> None:
     disk = MemoryDisk()
     first = replace(known(3), epoch=FIRST_EPOCH)
-    TopologyFile(disk, "data").save(Kept(document=first, voter="v0"))
+    TopologyFile(disk, "data").save(PaxosState(document=first, voter="v0"))
     assert TopologyFile(disk, "data").read() is None

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvbus.core.keyspace import Keyspace
-from kvbus_modes.cp.frames import Asked
+from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import apply
-from kvbus_modes.cp.requests.counters import Ahead, increments
+from kvbus_modes.cp.requests.counters import PendingRecords, increments
 
 HOUR_MS = 3_600_000
 HEAD = Keyspace(name="default", mode="cp").engine_head(3)
@@ -20,8 +20,8 @@ class Records(dict[bytes, bytes]):
         return [self.get(key) for key in keys]
 
     def count(self, index: int, once: bytes, time_ms: int) -> bytes:
-        asked = Asked("incr", 0, 0, [HEAD + b"k"], [b"1"], [once], 1000)
-        change, (number,) = increments(asked, Ahead([], index, self.find), time_ms)
+        asked = GroupRequest("incr", 0, 0, [HEAD + b"k"], [b"1"], [once], 1000)
+        change, (number,) = increments(asked, PendingRecords([], index, self.find), time_ms)
         self.update(apply([change.encode()], index, self.find).records)
         assert isinstance(number, bytes)
         return number

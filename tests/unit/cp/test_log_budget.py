@@ -24,7 +24,7 @@ def logs_of(sizes: list[int], *, applied: int) -> list[GroupLog]:
 
 
 def test_largest_logs_drop_their_older_halves_until_all_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 500_000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 500_000)
     logs = logs_of([1000, 5000, 2000, 100], applied=100)
     keep_within_budget(logs)
     assert [log.first for log in logs] == [1, 51, 51, 1]
@@ -34,7 +34,7 @@ def test_largest_logs_drop_their_older_halves_until_all_fit_the_budget(monkeypat
 
 
 def test_unapplied_entries_are_kept_regardless_of_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_budget, "_MOST_BYTES", 1000)
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 1000)
     logs = logs_of([1000, 2000], applied=3)
     for _ in range(9):
         keep_within_budget(logs)

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvbus.errors import PeerProtocolError
-from kvbus_modes.cp.rebalancing.frames import FINAL, MORE, Ask, Entries, read_ask, read_entries
+from kvbus_modes.cp.rebalancing.frames import FINAL, MORE, Entries, TransferRequest, read_entries, read_transfer_request
 
 TOLD = Entries(7, 9, 3, 2, FINAL | MORE, [3, 3], [b"", b"entry"])
 
 
 def test_both_frames_round_trip() -> None:
-    asked = Ask(last=7, last_term=3, applied=5, snapshot=0, parts=2)
-    assert read_ask(asked.encode()) == asked
+    asked = TransferRequest(last=7, last_term=3, applied=5, snapshot=0, parts=2)
+    assert read_transfer_request(asked.encode()) == asked
     assert read_entries(TOLD.encode()) == TOLD
 
 
@@ -26,7 +26,7 @@ def test_arbitrary_bytes_decode_to_entries_or_are_rejected(data: bytes) -> None:
         assert len(read_entries(data).entries) == len(read_entries(data).terms)
     if len(data) != 36:
         with pytest.raises(PeerProtocolError):
-            read_ask(data)
+            read_transfer_request(data)
 
 
 def test_truncated_or_padded_frame_is_rejected() -> None:

@@ -13,7 +13,7 @@ from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft.snapshots import Snapshots
-from kvbus_modes.cp.rebalancing.source import Giving
+from kvbus_modes.cp.rebalancing.source import TransferSource
 from kvbus_storage import EngineOptions, open_engine
 
 GROUP = 4
@@ -37,7 +37,7 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
 
     monkeypatch.setattr(type(engine), "scan", counted)
     snapshots = Snapshots(engine, {}, [keyspace], topology)
-    giving = Giving(
+    giving = TransferSource(
         NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
     )
     giving.left_over[GROUP] = None

@@ -10,8 +10,8 @@ from kvbus.core.topology import Member, Topology
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft.snapshots import Snapshots
-from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, MORE, Entries
-from kvbus_modes.cp.rebalancing.target import Copy, Taking
+from kvbus_modes.cp.rebalancing.frames import FINAL, LOST_VOTES, MORE, Entries
+from kvbus_modes.cp.rebalancing.target import IncomingReplica, TransferTarget
 from kvbus_storage import EngineOptions, open_engine
 
 GIVER, TAKER = NodeIndex(0), NodeIndex(1)
@@ -29,8 +29,10 @@ class Desk:
         links.set(GIVER, True)
         spaces = [Keyspace(name="default", mode="cp", n=1, r=1, w=1)]
         snapshots = Snapshots(self.engine, {}, spaces, topology)
-        self.taking = Taking(self.engine, links, snapshots, self.store, lambda: Epoch(PLACE))
-        self.taking.copies[GROUP] = Copy(GroupLog(self.engine.raft_log, GROUP, 1, PLACE), PLACE, is_moving=True)
+        self.taking = TransferTarget(self.engine, links, snapshots, self.store, lambda: Epoch(PLACE))
+        self.taking.transfers[GROUP] = IncomingReplica(
+            GroupLog(self.engine.raft_log, GROUP, 1, PLACE), PLACE, is_moving=True
+        )
         self.look()
 
     def store(self, number: int, log: GroupLog, last: int) -> None:
@@ -38,10 +40,10 @@ class Desk:
 
     def look(self) -> list[int]:
         self.engine.commit()
-        return self.taking.look({GROUP: (GIVER,)}, 0.0, Effects())
+        return self.taking.poll({GROUP: (GIVER,)}, 0.0, Effects())
 
     def take(self, told: Entries) -> None:
-        self.taking.take(GIVER, GROUP, told.encode(), 0.0, Effects())
+        self.taking.handle_response(GIVER, GROUP, told.encode(), 0.0, Effects())
 
     def restarted(self) -> GroupLog:
         return GroupLog(self.engine.raft_log, GROUP, 2, PLACE)
@@ -60,14 +62,14 @@ def test_moved_replica_participates_once_complete_and_keeps_its_vote() -> None:
 
 def test_replica_starts_as_a_learner_if_its_source_had_lost_its_votes() -> None:
     desk = Desk()
-    desk.take(Entries(0, 0, 0, 0, FINAL | FORGETFUL, [], []))
+    desk.take(Entries(0, 0, 0, 0, FINAL | LOST_VOTES, [], []))
     assert desk.look() == [GROUP]
     assert desk.restarted().learner > 0
 
 
 def test_advance_copy_does_not_take_over_a_slot_that_went_to_another_node() -> None:
     desk = Desk()
-    copy = desk.taking.copies[GROUP] = Copy(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
+    copy = desk.taking.transfers[GROUP] = IncomingReplica(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
     desk.look()
     desk.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
     assert desk.look() + desk.look() == []

@@ -17,7 +17,7 @@ import pytest
 
 from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
-from kvbus.local.config_files import settled, write_configs
+from kvbus.local.config_files import relocated_nodes, write_configs
 from kvbus.local.folder import PORT_NAMES, ClusterFolder, LocalNode, planned_node
 from kvbus.local.toml_writer import toml_text
 from kvbus.security.new_keys import make_cluster
@@ -37,7 +37,7 @@ def make(folder: Path, extra: str | None = None, *, mode: str | None = None, nod
 
 def data_dirs(folder: Path) -> list[str]:
     """Return the data directories that the folder's nodes would use if they were started."""
-    return [load_config(Path(node.config), {}).data_dir for node in settled(ClusterFolder(folder))]
+    return [load_config(Path(node.config), {}).data_dir for node in relocated_nodes(ClusterFolder(folder))]
 
 
 def as_written_before(folder: Path, nodes: list[LocalNode]) -> None:
@@ -107,7 +107,7 @@ def test_new_ports_leave_all_other_settings_as_they_are(tmp_path: Path) -> None:
     before = load_config(folder / "n1/config.toml", {})
     shutil.copytree(folder, tmp_path / "copy")
     (tmp_path / "copy/n2/config.toml").unlink()
-    settled(ClusterFolder(tmp_path / "copy"))
+    relocated_nodes(ClusterFolder(tmp_path / "copy"))
     make(tmp_path / "copy")
     after = load_config(tmp_path / "copy/n1/config.toml", {})
     assert (after.cluster, after.partitions, after.limits.siblings) == ("c", 16, 7)
@@ -170,7 +170,7 @@ def test_settings_invalid_for_one_node_change_no_files(tmp_path: Path) -> None:
 
 def test_a_new_cluster_whose_file_is_wrong_leaves_no_folder(tmp_path: Path) -> None:
     folder = tmp_path / "c"
-    with ClusterFolder(folder).changing(), pytest.raises(ConfigError, match="did you mean siblings"):
+    with ClusterFolder(folder).locked(), pytest.raises(ConfigError, match="did you mean siblings"):
         make(folder, "[limits]\nsibling = 9\n")
     assert not folder.exists()
 
@@ -189,7 +189,7 @@ def test_concurrent_changes_to_a_cluster_are_serialised(tmp_path: Path) -> None:
 
     def note(number: int) -> None:
         place = ClusterFolder(folder)
-        with place.changing():
+        with place.locked():
             place.set_pid(nodes[number].name, number)
 
     with ThreadPoolExecutor(len(nodes)) as commands:
@@ -201,7 +201,7 @@ def test_lock_waiter_recreates_a_removed_folder(tmp_path: Path) -> None:
     folder = tmp_path / "c"
 
     def make_file(number: int) -> None:
-        with ClusterFolder(folder).changing():
+        with ClusterFolder(folder).locked():
             (folder / "file").touch(exist_ok=False)
             (folder / "file").unlink()
 

@@ -20,9 +20,9 @@ from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
 def test_failure_to_write_the_cluster_file_leaves_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(node: LocalNode) -> launch.Started:
+    def start(node: LocalNode) -> launch.StartedNode:
         processes.append(subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"]))
-        return launch.Started(node, processes[-1], 0)
+        return launch.StartedNode(node, processes[-1], 0)
 
     def write(self: ClusterFolder, nodes: list[LocalNode]) -> None:
         if len(processes) > 1:
@@ -43,10 +43,10 @@ def test_concurrent_starts_of_a_node_spawn_one_process(tmp_path: Path, monkeypat
     ClusterFolder(tmp_path).write([planned])
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(node: LocalNode) -> launch.Started:
+    def start(node: LocalNode) -> launch.StartedNode:
         command = [sys.executable, "-c", "input()", node.config]
         processes.append(subprocess.Popen(command, stdin=subprocess.PIPE))
-        return launch.Started(node, processes[-1], 0)
+        return launch.StartedNode(node, processes[-1], 0)
 
     monkeypatch.setattr(launch, "start", start)
     try:
@@ -66,7 +66,7 @@ def test_new_directory_without_a_peer_to_accept_it_fails_quickly(monkeypatch: py
         monkeypatch.setattr(launch, "readiness", lambda http: answer)
         monkeypatch.setattr(launch, "_REFUSED_SECONDS", 0.0)
         with pytest.raises(launch.StartError, match="start another one first"):
-            launch.wait_until_ready([launch.Started(node, process, 0)], [], lambda ready, count: None)
+            launch.wait_until_ready([launch.StartedNode(node, process, 0)], [], lambda ready, count: None)
 
 
 def test_full_log_is_rotated_and_the_exit_reason_is_still_reported(tmp_path: Path) -> None:
@@ -84,11 +84,11 @@ def test_full_log_is_rotated_and_the_exit_reason_is_still_reported(tmp_path: Pat
 def test_ephemeral_port_range_is_detected_and_avoided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "range").write_text("7000\t8000\n")
     monkeypatch.setattr(ports, "_OUTGOING", tmp_path / "range")
-    assert ports.reaches_outgoing(range(6970, 7000)) is ports.reaches_outgoing(range(8001, 8031)) is None
-    assert ports.reaches_outgoing(range(6971, 7001)) == ports.reaches_outgoing(range(8000, 8030)) == range(7000, 8001)
+    assert ports.ephemeral_overlap(range(6970, 7000)) is ports.ephemeral_overlap(range(8001, 8031)) is None
+    assert ports.ephemeral_overlap(range(6971, 7001)) == ports.ephemeral_overlap(range(8000, 8030)) == range(7000, 8001)
     assert ports.free_base_port(3) > 8000
 
 
 def test_unknown_ephemeral_port_range_causes_no_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_OUTGOING", tmp_path / "none")
-    assert ports.reaches_outgoing(range(40_000, 40_010)) is None
+    assert ports.ephemeral_overlap(range(40_000, 40_010)) is None

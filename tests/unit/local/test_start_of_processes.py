@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvbus
-from kvbus.local.process import DetachedProcess, module_environment, run_module
+from kvbus.local.process import DetachedProcess, module_command, module_environment
 from kvbus.runtime.transport.sockets import check_addresses
 from tests.live.command_server import environment
 
@@ -34,7 +34,7 @@ def strange_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_node_imports_nothing_from_the_current_folder(strange_folder: Path) -> None:
-    done = subprocess.run(run_module("kvbus", "--version"), env=environment(), capture_output=True, check=True)
+    done = subprocess.run(module_command("kvbus", "--version"), env=environment(), capture_output=True, check=True)
     assert done.stdout.decode() == f"kvbus {kvbus.__version__}\n"
 
 

@@ -9,7 +9,7 @@ import pytest
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Member
-from kvbus.core.topology.changes import joined, weighed
+from kvbus.core.topology.changes import add_member, set_weight
 from kvbus.core.topology.document import Document
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.sim.disk import MemoryDisk
@@ -32,14 +32,14 @@ class Members:
     """A fake running cluster that accepts every join. ``asked`` records the addresses and voter of each request."""
 
     def __init__(self, config: NodeConfig) -> None:
-        self.document = weighed(topology_of(FIRST, None).state, "n1", 2.0)
+        self.document = set_weight(topology_of(FIRST, None).state, "n1", 2.0)
         self.config = config
         self.asked: list[tuple[object, str]] = []
 
     def take_in(self, addresses: object, voter: str) -> tuple[Document, str]:
         self.asked.append((addresses, voter))
         mine = next(each for each in self.config.members if each.name == self.config.name)
-        self.document = joined(self.document, mine, voter or "new")
+        self.document = add_member(self.document, mine, voter or "new")
         return self.document, voter or "new"
 
 
@@ -72,7 +72,7 @@ def test_founder_with_a_new_address_contacts_the_known_members(place: str) -> No
 
 
 def test_returning_member_keeps_its_assigned_weight() -> None:
-    document = weighed(topology_of(FIRST, None).state, "n3", 2.0)
-    after = joined(document, member("n3", "b"), "another")
+    document = set_weight(topology_of(FIRST, None).state, "n3", 2.0)
+    after = add_member(document, member("n3", "b"), "another")
     assert after.entries[2].member == replace(member("n3", "b"), weight=2.0)
     assert after.goal == document.goal

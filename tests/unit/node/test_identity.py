@@ -16,7 +16,7 @@ from kvbus.node.identity import IdentityFile
 from kvbus.ports.disk import HeldDisk
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.handshake import Known
+from kvbus.wire.handshake import KnownPeer
 
 YEAR_2025_MS = 1_735_689_600_000
 UNIT_MS = 15_000
@@ -65,9 +65,9 @@ def test_implausible_clock_cannot_create_a_new_directory(wall_ms: int) -> None:
 def test_hold_is_handed_over_only_once() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    identity_on(disk).save(replace(identity, hold_floor=7, known={"n2": Known("x", 3)}))
+    identity_on(disk).save(replace(identity, hold_floor=7, known={"n2": KnownPeer("x", 3)}))
     resumed = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    assert (resumed.hold_floor, resumed.known) == (7, {"n2": Known("x", 3)})
+    assert (resumed.hold_floor, resumed.known) == (7, {"n2": KnownPeer("x", 3)})
     assert identity_on(disk).start("demo", "n1", "three", NOW_MS).hold_floor is None
 
 
@@ -113,7 +113,7 @@ def test_first_start_can_be_repeated_after_a_crash_at_any_step() -> None:
 def test_bit_flip_in_the_identity_file_is_detected_or_harmless() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    identity_on(disk).save(replace(identity, hold_floor=7, hold_lsn=9, known={"n2": Known("x", 3)}))
+    identity_on(disk).save(replace(identity, hold_floor=7, hold_lsn=9, known={"n2": KnownPeer("x", 3)}))
     data = disk.read("node.json")
     expected = identity_on(disk).start("demo", "n1", "three", NOW_MS)
     refused = 0
@@ -235,14 +235,14 @@ def test_a_keyspace_with_data_keeps_its_mode() -> None:
     disk = MemoryDisk()
     file = IdentityFile(disk, "/data", lambda: "id")
     identity = file.start("c", "n1", "l", NOW_MS)
-    kept = file.keep_modes(identity, {"default": "ap", "ledger": "cp"}, lambda name: False)
+    kept = file.record_modes(identity, {"default": "ap", "ledger": "cp"}, lambda name: False)
     again = file.start("c", "n1", "l", NOW_MS)
     assert again.modes == kept.modes == {"ledger": "cp"}
     with pytest.raises(ConfigError, match="keyspace ledger has data of mode cp here, and the configuration says ap"):
-        file.keep_modes(again, {"default": "ap", "ledger": "ap"}, lambda name: True)
+        file.record_modes(again, {"default": "ap", "ledger": "ap"}, lambda name: True)
     with pytest.raises(ConfigError, match="keyspace default has data of mode ap"):
-        file.keep_modes(again, {"default": "cp"}, lambda name: True)
-    assert file.keep_modes(again, {"default": "cp", "ledger": "ap"}, lambda name: False).modes == {"default": "cp"}
+        file.record_modes(again, {"default": "cp"}, lambda name: True)
+    assert file.record_modes(again, {"default": "cp", "ledger": "ap"}, lambda name: False).modes == {"default": "cp"}
 
 
 def test_failed_start_on_a_full_disk_does_not_mark_the_directory_as_a_copy(tmp_path: Path) -> None:

@@ -101,7 +101,7 @@ class Room:
         self.router.waiting = [client, dumps({"id": 7, "op": op, "key": b"k", **fields})]
         before, tick = len(self.router.sent), Tick(0.0, 0)
         self.port.receive()
-        for call in self.intake.hand_over(tick):
+        for call in self.intake.drain_into(tick):
             self.port.reply(call)
         if tick.requests:
             return "begun"
@@ -214,7 +214,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         while more:
             tick = Tick(0.0, 0)
             more = port.receive()
-            for call in intake.hand_over(tick):
+            for call in intake.drain_into(tick):
                 port.reply(call)
             taken += len(tick.node_requests)
         while dealer.poll(0):

@@ -81,10 +81,10 @@ def test_hello_from_a_disconnected_peer_triggers_an_immediate_dial() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
     made.watch(0.0, is_connected=False, is_welcome=False)
-    made.is_there()
+    made.dial_now()
     assert (len(socket.dialled), len(socket.ends)) == (2, 1)
     made.watch(0.1, is_connected=True, is_welcome=False)
-    made.is_there()
+    made.dial_now()
     assert len(socket.dialled) == 2
 
 
@@ -115,8 +115,8 @@ def test_name_is_resolved_until_the_handshake_and_a_new_address_is_dialled() -> 
 def test_a_held_socket_is_dialled_when_it_is_released() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
-    made.hold()
+    made.suspend()
     assert dial_times(made, 20) == []
     assert socket.ends == []
-    made.release()
+    made.resume()
     assert socket.ends == ["tcp://10.0.0.1:7401"]

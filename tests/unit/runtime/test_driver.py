@@ -22,7 +22,7 @@ MOST_ROUNDS_A_TURN = 20
 class EndlessTransport:
     """A transport with endless input, whose descriptors are always readable."""
 
-    more_waits = True
+    has_pending_input = True
 
     def __init__(self, descriptor: int) -> None:
         self.rounds = 0
@@ -32,7 +32,7 @@ class EndlessTransport:
         self.rounds += 1
         sleep(ROUND_SECONDS)
 
-    def wake_by(self, alarm: Callable[[float], None]) -> None:
+    def set_wake_callback(self, alarm: Callable[[float], None]) -> None:
         pass
 
     def watch(self, now: float) -> bool:
@@ -41,10 +41,10 @@ class EndlessTransport:
     def is_settled(self) -> bool:
         return True
 
-    def hot_descriptors(self) -> list[int]:
+    def data_descriptors(self) -> list[int]:
         return [self._descriptor]
 
-    def rare_descriptors(self) -> list[int]:
+    def control_descriptors(self) -> list[int]:
         return []
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvbus.runtime.disk import interrupt_affinity as module
-from kvbus.runtime.disk.interrupt_affinity import disk_processors, keep_off_disk_processors
+from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus, disk_processors
 
 
 class System:
@@ -91,7 +91,7 @@ def test_process_avoids_disk_cpus_unless_no_others_remain(
     monkeypatch.setattr(module, "disk_processors", lambda folder: serve)
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1, 2}, raising=False)
     monkeypatch.setattr(os, "sched_setaffinity", lambda process, wanted: chosen.append(wanted), raising=False)
-    keep_off_disk_processors(".")
+    avoid_disk_cpus(".")
     assert chosen == [left]
 
 
@@ -102,4 +102,4 @@ def test_permission_error_when_setting_affinity_is_ignored(monkeypatch: pytest.M
     monkeypatch.setattr(module, "disk_processors", lambda folder: {1})
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1}, raising=False)
     monkeypatch.setattr(os, "sched_setaffinity", forbid, raising=False)
-    keep_off_disk_processors(".")
+    avoid_disk_cpus(".")

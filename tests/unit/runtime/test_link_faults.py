@@ -34,7 +34,7 @@ class Node(LinkFaults):
 
     def ask(self, operation: str, now: float = 0.0, **fields: Any) -> list[tuple[str, str, str, str]]:
         """Perform an operation and return the active rules as (from, to, kind, end)."""
-        told: Any = self.obey(f"admin.{operation}", fields, now)["rules"]
+        told: Any = self.handle_request(f"admin.{operation}", fields, now)["rules"]
         return [(rule["from"], rule["to"], rule["kind"], rule["at"]) for rule in told]
 
 
@@ -72,9 +72,9 @@ def test_rules_show_their_sides_lost_frames_and_held_bytes() -> None:
     node = Node("n1")
     node.ask("fault", kind="clog", sides="  n1   -> n2")
     node.ask("partition", ways=[["n3", "n1"]])
-    node.taken(node.outgoing, N2, [bytes(100)], 0.0)
-    node.taken(node.incoming, N3, [b"a", b"b"], 0.0)
-    told: Any = node.obey("admin.faults", {}, 0.0)["rules"]
+    node.apply_rules(node.outgoing, N2, [bytes(100)], 0.0)
+    node.apply_rules(node.incoming, N3, [b"a", b"b"], 0.0)
+    told: Any = node.handle_request("admin.faults", {}, 0.0)["rules"]
     assert [(rule["sides"], rule["lost"], rule["held_bytes"]) for rule in told] == [
         ("n1 -> n2", 0, 164),
         ("n3 -> n1", 2, 0),
@@ -85,24 +85,24 @@ def test_rules_show_their_sides_lost_frames_and_held_bytes() -> None:
 def test_frames_of_other_peers_pass() -> None:
     node = Node("n1")
     node.ask("partition", sides="n1 | n2")
-    assert node.taken(node.outgoing, N2, [b"a"], 0.0) == []
-    assert node.taken(node.outgoing, N3, [b"a"], 0.0) == [b"a"]
-    assert node.taken(node.incoming, N3, [b"a"], 0.0) == [b"a"]
+    assert node.apply_rules(node.outgoing, N2, [b"a"], 0.0) == []
+    assert node.apply_rules(node.outgoing, N3, [b"a"], 0.0) == [b"a"]
+    assert node.apply_rules(node.incoming, N3, [b"a"], 0.0) == [b"a"]
 
 
 def test_gossip_obeys_the_senders_rules() -> None:
     node = Node("n1")
     node.ask("partition", sides="n1 | n2")
-    assert node.taken(node.published, N2, [b"a"], 0.0) == []
-    assert node.taken(node.published, N3, [b"a"], 0.0) == [b"a"]
+    assert node.apply_rules(node.published, N2, [b"a"], 0.0) == []
+    assert node.apply_rules(node.published, N3, [b"a"], 0.0) == [b"a"]
 
 
 def test_delayed_frames_are_delivered_at_the_alarm_time() -> None:
     node = Node("n1")
     node.ask("fault", kind="delay", ms=100, sides="n1 -> n2")
     node.ask("fault", kind="delay", ms=50, ways=[["n3", "n1"]], at="receiver")
-    node.taken(node.outgoing, N2, [b"a"], 1.0)
-    node.taken(node.incoming, N3, [b"b"], 1.0)
+    node.apply_rules(node.outgoing, N2, [b"a"], 1.0)
+    node.apply_rules(node.incoming, N3, [b"b"], 1.0)
     assert node.alarms == pytest.approx([1.1, 1.05])
     node.alarms.clear()
     node.release(1.06)
@@ -116,8 +116,8 @@ def test_heal_releases_held_frames_and_removes_all_rules() -> None:
     node = Node("n1")
     node.ask("fault", kind="clog", sides="n1 -> n2")
     node.ask("partition", sides="n3")
-    node.taken(node.outgoing, N2, [b"a", b"b"], 0.0)
-    node.taken(node.outgoing, N3, [b"lost"], 0.0)
+    node.apply_rules(node.outgoing, N2, [b"a", b"b"], 0.0)
+    node.apply_rules(node.outgoing, N3, [b"lost"], 0.0)
     assert node.ask("heal", 7.0) == []
     assert node.alarms == [7.0]
     node.release(7.0)

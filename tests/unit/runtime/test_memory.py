@@ -20,7 +20,7 @@ class Process:
         """Advance one second with ``turns`` loop iterations and return the number of reclaims so far."""
         self._now += 1.0
         self._turns += turns
-        self.reclaimer.look(self._now, self._turns)
+        self.reclaimer.poll(self._now, self._turns)
         return self.given_back
 
     def _give_back(self) -> None:
@@ -117,5 +117,5 @@ def test_reclaimer_checks_once_a_second() -> None:
     process = Process()
     process.look()
     process.freed = 100
-    process.reclaimer.look(101.5, 0)
+    process.reclaimer.poll(101.5, 0)
     assert process.given_back == 0

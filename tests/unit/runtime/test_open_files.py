@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from kvbus.runtime.open_files import LEAST_OPEN_FILES
+from kvbus.runtime.open_files import MIN_OPEN_FILES
 
 RAISE = """
 import resource, sys
@@ -26,7 +26,7 @@ def test_soft_limit_is_raised_to_the_hard_limit() -> None:
 
 
 def test_low_hard_limit_is_rejected_with_the_fix() -> None:
-    refused = raised(100, LEAST_OPEN_FILES - 1)
+    refused = raised(100, MIN_OPEN_FILES - 1)
     assert refused.returncode == 1
-    assert f"may have only {LEAST_OPEN_FILES - 1} files open" in refused.stderr
+    assert f"may have only {MIN_OPEN_FILES - 1} files open" in refused.stderr
     assert "ulimit -n" in refused.stderr

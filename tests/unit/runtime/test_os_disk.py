@@ -13,7 +13,7 @@ import pytest
 
 from kvbus.errors import ConfigError
 from kvbus.runtime.disk.os_disk import OsDisk
-from kvbus.runtime.disk.writeback import begin_to_write_out
+from kvbus.runtime.disk.writeback import start_writeback
 
 
 @pytest.fixture
@@ -69,15 +69,15 @@ def test_disk_begins_to_write_before_a_sync(disk: OsDisk, tmp_path: Path) -> Non
     assert disk.read("file") == b"a" * 5000 + b"b" * 5000
     with (tmp_path / "other").open("wb") as other:
         other.write(bytes(5000))
-        begin_to_write_out(other.fileno(), 4000, 1000)
+        start_writeback(other.fileno(), 4000, 1000)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the call")
 def test_write_out_raises_real_errors_and_ignores_unsupported_files() -> None:
     with pytest.raises(OSError, match="Bad file descriptor"):
-        begin_to_write_out(-1, 0, 1000)
+        start_writeback(-1, 0, 1000)
     reader, writer = os.pipe()
-    begin_to_write_out(writer, 0, 1000)
+    start_writeback(writer, 0, 1000)
     os.close(reader)
     os.close(writer)
 

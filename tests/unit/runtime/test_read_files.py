@@ -15,7 +15,7 @@ import pytest
 
 from kvbus.errors import CorruptionError
 from kvbus.runtime.disk.os_disk import OsDisk
-from kvbus.runtime.disk.private_descriptors import SeparateFiles
+from kvbus.runtime.disk.private_descriptors import PrivateDescriptorThread
 from kvbus.runtime.disk.read_files import ReadFiles
 from kvbus_storage import EngineOptions, open_lsm
 from tests.workers import HandWorker
@@ -220,8 +220,8 @@ def test_snapshot_reads_a_table_after_drop_range_and_compaction(tmp_path: Path) 
 
 
 def test_separate_files_share_no_descriptor_with_the_process(tmp_path: Path) -> None:
-    separate = SeparateFiles()
+    separate = PrivateDescriptorThread()
     with (tmp_path / "file").open("wb") as file:
         with pytest.raises(OSError, match="Bad file descriptor"):
-            separate.do(os.fstat, file.fileno())
-        assert separate.do(os.fstat, 2).st_ino == os.fstat(2).st_ino
+            separate.run(os.fstat, file.fileno())
+        assert separate.run(os.fstat, 2).st_ino == os.fstat(2).st_ino

@@ -18,7 +18,7 @@ from kvbus.node.data_directory import DataDirectory
 from kvbus.node.identity import IdentityFile
 from kvbus.runtime import rejoining, server
 from kvbus.runtime.disk.os_disk import OsDisk
-from kvbus.wire.handshake import Known
+from kvbus.wire.handshake import KnownPeer
 
 
 def member(name):
@@ -29,10 +29,10 @@ def first():
     return Topology.first(members=[member(name) for name in "abc"], partitions=64, replicas=3)
 
 
-JOINED = changes.joined(first().state, member("d"), "old")
-LEAVING = changes.leaving(JOINED, "d")
-LEFT = changes.gone(LEAVING, 3)
-FORCE_REMOVED = changes.lost(JOINED, "d")
+JOINED = changes.add_member(first().state, member("d"), "old")
+LEAVING = changes.decommission(JOINED, "d")
+LEFT = changes.finish_decommission(LEAVING, 3)
+FORCE_REMOVED = changes.force_remove_members(JOINED, "d")
 
 
 def settings(folder, **others):
@@ -53,7 +53,7 @@ def fill(folder, document):
             disk, settings(folder), print, wall_ms=int(time() * 1000), join=lambda members, voter: (JOINED, "old")
         )
         directory.save_topology(replace(directory.kept, document=document))
-        IdentityFile(disk, "").save(replace(directory.identity, known={"a": Known("id of a", 1)}))
+        IdentityFile(disk, "").save(replace(directory.identity, known={"a": KnownPeer("id of a", 1)}))
         disk.replace("tables/1", b"data")
     (folder / "lost+found").mkdir()
     return directory.identity.node_id
@@ -75,7 +75,9 @@ def start(tmp_path, monkeypatch):
         with closing(OsDisk(tmp_path)) as disk:
             monkeypatch.setattr(rejoining, "ask", ask)
             monkeypatch.setattr(server, "OsDisk", lambda root: disk)
-            monkeypatch.setattr(server.Server, "_join", lambda *_: (changes.joined(LEFT, member("d"), "new"), "new"))
+            monkeypatch.setattr(
+                server.Server, "_join", lambda *_: (changes.add_member(LEFT, member("d"), "new"), "new")
+            )
             return server.Server(settings(tmp_path, **others))._directory
 
     return run

@@ -6,12 +6,12 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 from kvbus.core.jobs import Job
-from kvbus.runtime.scheduler import Every, Scheduler, SteadyTime
+from kvbus.runtime.scheduler import Every, MonotonicTimeZone, Scheduler
 
 
 def test_job_time_follows_the_monotonic_clock() -> None:
     seconds = 50.0
-    steady = SteadyTime(lambda: seconds)
+    steady = MonotonicTimeZone(lambda: seconds)
     begun = steady.now()
     assert abs(begun - datetime.now(UTC)) < timedelta(minutes=1)
     for wall in (datetime(1970, 1, 1, tzinfo=UTC), datetime(2057, 1, 1, tzinfo=UTC)):
@@ -21,7 +21,7 @@ def test_job_time_follows_the_monotonic_clock() -> None:
 
 
 def test_missed_runs_are_not_caught_up() -> None:
-    steady = SteadyTime(lambda: 50.0)
+    steady = MonotonicTimeZone(lambda: 50.0)
     now, every = steady.now(), Every(2.0)
     assert every.get_next_fire_time(None, now) == now + timedelta(seconds=2)
     assert every.get_next_fire_time(now - timedelta(seconds=1), now) == now + timedelta(seconds=1)
@@ -39,7 +39,7 @@ def test_runs_missed_while_the_loop_was_blocked_are_counted() -> None:
         told: list[int] = []
         for later in (2.5, 7.0):
             seconds += later
-            scheduler.pull("b")  # APScheduler now checks all jobs, as it does when one is due.
+            scheduler.run_now("b")  # APScheduler now checks all jobs, as it does when one is due.
             while len(runs) < 2 * (len(told) + 1):
                 await asyncio.sleep(0)
             told.append(scheduler.missed_total)

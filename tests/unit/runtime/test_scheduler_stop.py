@@ -33,7 +33,7 @@ def errors_around_a_stop(caplog, before, after):
 def test_a_job_that_is_due_at_the_stop_is_not_reported_as_failed(caplog, turns):
     async def make_due(scheduler):
         await asyncio.sleep(0)
-        scheduler.pull("flush")
+        scheduler.run_now("flush")
         for _ in range(turns):
             await asyncio.sleep(0)
 
@@ -41,4 +41,4 @@ def test_a_job_that_is_due_at_the_stop_is_not_reported_as_failed(caplog, turns):
 
 
 def test_a_memtable_that_fills_after_the_stop_causes_no_error(caplog):
-    assert errors_around_a_stop(caplog, lambda _: asyncio.sleep(0), lambda scheduler: scheduler.pull("flush")) == []
+    assert errors_around_a_stop(caplog, lambda _: asyncio.sleep(0), lambda scheduler: scheduler.run_now("flush")) == []

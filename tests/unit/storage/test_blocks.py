@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvbus_storage.table.block import DataBlock, encode_block
-from kvbus_storage.table.bloom import BITS_A_KEY, Filter, hash_key
+from kvbus_storage.table.bloom import BITS_PER_KEY, Filter, hash_key
 from kvbus_storage.table.cache import BlockCache, Blocks
 from kvbus_storage.table.compression import Compression
 from kvbus_storage.table.format import decode_stored, encode_stored
@@ -96,9 +96,9 @@ def test_filter_has_no_false_negatives_and_the_expected_false_positive_rate() ->
         keys = [b"key/%d" % number for number in range(count)]
         kept = Filter.decode(Filter.of_hashes([hash_key(key) for key in keys]).encode())
         assert all(hash_key(key) in kept.bloom for key in keys)
-        assert kept.size_bytes <= count * BITS_A_KEY / 8 * 1.05 + 16
+        assert kept.size_bytes <= count * BITS_PER_KEY / 8 * 1.05 + 16
     wrong = sum(hash_key(b"other/%d" % number) in kept.bloom for number in range(20_000))
-    assert wrong / 20_000 < 1.5 * 0.6185**BITS_A_KEY
+    assert wrong / 20_000 < 1.5 * 0.6185**BITS_PER_KEY
 
 
 def test_filter_bits_match_those_of_existing_tables() -> None:

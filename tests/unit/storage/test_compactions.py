@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
 from kvbus_storage.lsm.compaction import CompactionTask, Input, compact, table_chunks
-from kvbus_storage.lsm.compaction_picker import Compaction, Order, Picker, fitting_guards
-from kvbus_storage.lsm.levels import Levels, Probes
+from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction, choose_guards
+from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.lsm.merge import Chunk, merge
-from kvbus_storage.lsm.range_deletions import Drop, hidden_by
+from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
@@ -105,7 +105,7 @@ class Tables:
             self._next += len(metas) + 1
             added = [(picked.to, 0, open_table(self.disk, meta, self._cache)) for meta in metas]
             self.levels = self.levels.changed(added, [table.number for table in picked.tables])
-        self.levels = self.levels.changed((), (), fitting_guards(self.levels, OPTIONS))
+        self.levels = self.levels.changed((), (), choose_guards(self.levels, OPTIONS))
 
     def state(self) -> Entries:
         chunks = merge(self.levels.scan(LOWEST, HIGHEST))
@@ -113,7 +113,7 @@ class Tables:
         return {key: record for key, record in pairs if record is not REMOVED}
 
     def find(self, key: bytes) -> bytes | None:
-        found = self.levels.find(key, Probes())
+        found = self.levels.find(key, FilterStats())
         return None if found is REMOVED else found
 
     def _plan(self, level: int) -> OutputPlan:
@@ -136,7 +136,7 @@ def check_levels(levels: Levels) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
-    random, tables, picker, expected = Random(seed), Tables(), Picker(OPTIONS), Entries()
+    random, tables, picker, expected = Random(seed), Tables(), CompactionPicker(OPTIONS), Entries()
     for step in range(40):
         entries = {
             b"%04d" % random.randrange(2000): random.choice((REMOVED, random.randbytes(30), random.randbytes(30)))
@@ -153,7 +153,7 @@ def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
     for key in expected:
         assert tables.find(key) == shown.get(key)
     assert max(run.level for run in tables.levels.runs) >= 3
-    order = Order()
+    order = ManualCompaction()
     while (picked := picker.pick(tables.levels, order=order)) is not None:
         tables.compact(picked)
     assert tables.state() == shown
@@ -162,7 +162,7 @@ def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
 
 
 def test_level_0_compaction_covers_the_range_between_two_guards() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     for number in range(20):
         tables.add(0, {b"%04d" % key: b"%04d" % number * 10 for key in range(number % 3, 1000, 10)})
         largest = 0
@@ -177,7 +177,7 @@ def test_level_0_compaction_covers_the_range_between_two_guards() -> None:
 
 
 def test_level_0_is_compacted_only_where_it_is_deep() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"a": b"1"})
     assert picker.pick(tables.levels) is None
     tables.add(0, {b"a": b"2"})
@@ -189,7 +189,7 @@ def test_level_0_is_compacted_only_where_it_is_deep() -> None:
 
 
 def test_oldest_overlapping_runs_are_compacted_first() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     for number in range(20):
         tables.add(0, {b"a": b"%d" % number, b"%02d" % number: b""})
     taken: list[int] = []
@@ -207,7 +207,7 @@ def test_oldest_overlapping_runs_are_compacted_first() -> None:
 
 
 def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(2, {b"a": b"old", b"c": b"old"})
     tables.add(0, {b"a": REMOVED, b"b": b"1"})
     tables.add(0, {b"b": REMOVED})
@@ -216,7 +216,7 @@ def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
     assert not picked.drops_removals
     tables.compact(picked)
     assert tables.state() == {b"c": b"old"}
-    order = Order()
+    order = ManualCompaction()
     while (picked := picker.pick(tables.levels, order=order)) is not None:
         assert not picked.moves, "a table with removals is rewritten on its way down"
         tables.compact(picked)
@@ -225,7 +225,7 @@ def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
 
 
 def test_tombstones_between_keys_of_deeper_levels_are_dropped() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(3, {b"x": b"old"})
     tables.add(0, {b"a": REMOVED, b"b": b"1"})
     tables.add(0, {b"a": REMOVED})
@@ -235,7 +235,7 @@ def test_tombstones_between_keys_of_deeper_levels_are_dropped() -> None:
 
 
 def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(4, {b"%04d" % key: bytes(30) for key in range(400)})
     tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 400, 8)})
     levels, rewritten = list[int](), 0
@@ -249,14 +249,14 @@ def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -
 
 
 def test_few_tombstones_trigger_no_compaction() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(1, {b"%04d" % key: bytes(8) for key in range(200)})
     tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 200, 20)})
     assert picker.pick(tables.levels) is None
 
 
 def test_waiting_tombstones_do_not_make_each_new_one_trigger_a_compaction() -> None:
-    tables, picker = Tables(), Picker(replace(OPTIONS, level1_bytes=1 << 20))
+    tables, picker = Tables(), CompactionPicker(replace(OPTIONS, level1_bytes=1 << 20))
     tables.add(2, {b"%04d" % key: b"" for key in range(1100)})
     tables.add(1, {b"%04d" % key: REMOVED if key % 2 else b"new" for key in range(0, 1100, 11)})
     assert picker.pick(tables.levels) is None
@@ -265,7 +265,7 @@ def test_waiting_tombstones_do_not_make_each_new_one_trigger_a_compaction() -> N
 
 
 def test_tombstones_above_a_corrupt_table_are_not_picked_again() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(3, {b"%04d" % key: bytes(30) for key in range(10)})
     damaged = [table.number for table in tables.levels.tables()]
     tables.add(0, {b"%04d" % key: REMOVED for key in range(10)})
@@ -297,9 +297,9 @@ def test_table_chunk_uses_little_memory_at_any_compression_ratio() -> None:
 
 
 def test_table_without_overlap_moves_down_without_being_read() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"a": b"1"})
-    before, order = tables.disk.list(), Order()
+    before, order = tables.disk.list(), ManualCompaction()
     picked = picker.pick(tables.levels, order=order)
     assert picked is not None
     assert (picked.moves, picked.to) == (True, 1)
@@ -309,7 +309,7 @@ def test_table_without_overlap_moves_down_without_being_read() -> None:
 
 
 def test_manual_compaction_finishes_under_continuous_writes() -> None:
-    tables, picker, random, order = Tables(), Picker(OPTIONS), Random(1), Order()
+    tables, picker, random, order = Tables(), CompactionPicker(OPTIONS), Random(1), ManualCompaction()
     for level in (0, 1, 2, 3):
         tables.add(level, {b"%04d" % key: bytes(30) for key in range(level, 2000, 20)})
     removed = {b"%04d" % key: REMOVED for key in range(3, 2000, 20)}
@@ -328,7 +328,7 @@ def test_manual_compaction_finishes_under_continuous_writes() -> None:
 
 
 def test_every_table_of_an_oversized_level_is_eventually_compacted() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(1, {b"%04d" % key: bytes(30) for key in range(400)})
     first_keys = [table.first_key for table in tables.levels.level(1)[0].tables]
     taken: list[bytes] = []
@@ -340,7 +340,7 @@ def test_every_table_of_an_oversized_level_is_eventually_compacted() -> None:
 
 
 def test_hidden_range_is_omitted_from_compaction_output() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"%d" % key: b"old" for key in range(10)})
     numbers = [table.number for table in tables.levels.tables()]
     ranges = ((b"2", b"5"), (b"4", b"7"))
@@ -357,15 +357,15 @@ def test_guards_split_level_1_into_pieces_of_about_the_configured_size() -> None
     tables = Tables()
     tables.add(1, {b"%04d" % key: bytes(30) for key in range(1000)})
     options = replace(OPTIONS, guard_bytes=5000, level1_bytes=50_000)
-    guards = fitting_guards(tables.levels, options)
+    guards = choose_guards(tables.levels, options)
     tables.levels = tables.levels.changed((), (), guards)
-    assert fitting_guards(tables.levels, options) == guards
+    assert choose_guards(tables.levels, options) == guards
     size = sum(table.meta.size_bytes for table in tables.levels.tables())
     assert size / 8000 < len(guards) + 1 < size / 4000
 
 
 def test_guards_of_ranges_that_are_no_longer_written_are_removed() -> None:
-    tables, picker = Tables(), Picker(OPTIONS)
+    tables, picker = Tables(), CompactionPicker(OPTIONS)
     for number in range(60):
         tables.add(0, {b"%06d" % key: bytes(30) for key in range(number * 100, number * 100 + 100)})
         while (picked := picker.pick(tables.levels)) is not None:
@@ -377,5 +377,5 @@ def test_drops_that_do_not_overlap_a_table_are_not_recorded_for_it() -> None:
     tables = Tables()
     tables.add(1, {b"c": b"1", b"d": b"2"})
     (meta,) = [table.meta for table in tables.levels.tables()]
-    drops = [Drop(meta.lsn + 1, start, end) for start, end in ((b"a", b"c"), (b"d", b"e"), (b"d0", b"e"))]
+    drops = [RangeTombstone(meta.lsn + 1, start, end) for start, end in ((b"a", b"c"), (b"d", b"e"), (b"d0", b"e"))]
     assert hidden_by(drops, [meta]) == [(meta.number, b"d", b"e")]

@@ -13,8 +13,8 @@ from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
 from kvbus_storage.log.format import segment_name
-from kvbus_storage.log.reader import read_records, read_records_back
-from kvbus_storage.lsm.flush import FlushTask, Newest, flush
+from kvbus_storage.log.reader import read_records, read_records_reversed
+from kvbus_storage.lsm.flush import FlushTask, LatestRecords, flush
 from kvbus_storage.memory_engine import open_engine
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.table.output import OutputPlan
@@ -52,7 +52,7 @@ def written(history: Sequence[tuple[str, list[bytes], bytes]]) -> tuple[MemoryDi
             expected.put(keys, records)
         elif kind == "purge":
             engine.purge(keys)
-            expected.remove(keys)
+            expected.put_tombstones(keys)
         else:
             engine.drop_range(min(keys), max(keys))
             expected = expected.without(min(keys), max(keys))
@@ -64,10 +64,10 @@ def written(history: Sequence[tuple[str, list[bytes], bytes]]) -> tuple[MemoryDi
 def test_flush_result_equals_an_in_order_replay(history: list[tuple[str, list[bytes], bytes]]) -> None:
     disk, end, expected = written(history)
     file = disk.open(segment_name(1))
-    assert list(read_records_back(file, 1, end)) == list(read_records(file, 1, end))[::-1]
-    newest = Newest()
-    for record in read_records_back(file, 1, end):
-        newest.take(record)
+    assert list(read_records_reversed(file, 1, end)) == list(read_records(file, 1, end))[::-1]
+    newest = LatestRecords()
+    for record in read_records_reversed(file, 1, end):
+        newest.add(record)
     assert newest.records == expected
 
 
@@ -79,7 +79,7 @@ def test_records_of_more_than_one_window_come_back_in_order() -> None:
         engine.commit()
     end = engine.stats()["log_bytes"]
     file = disk.open(segment_name(1))
-    assert list(read_records_back(file, 1, end)) == list(read_records(file, 1, end))[::-1]
+    assert list(read_records_reversed(file, 1, end)) == list(read_records(file, 1, end))[::-1]
 
 
 def test_several_segments_are_read_newest_first() -> None:
@@ -92,10 +92,10 @@ def test_several_segments_are_read_newest_first() -> None:
         ends.append((number + 1, len(disk.read(segment_name(number + 1)))))
     # The seal at the end of a segment contains no keys.
     assert [meta.entries for meta in flush(FlushTask(disk=disk, segments=ends, output=PLAN))] == [4]
-    newest = Newest()
+    newest = LatestRecords()
     for segment, end in reversed(ends):
-        for record in read_records_back(disk.open(segment_name(segment)), segment, end):
-            newest.take(record)
+        for record in read_records_reversed(disk.open(segment_name(segment)), segment, end):
+            newest.add(record)
     assert newest.records[b"a"] == b"2"
 
 

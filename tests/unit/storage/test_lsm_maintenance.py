@@ -13,7 +13,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine, open_lsm
 from kvbus_storage.log.format import segment_number
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.manifest_format import Edit
+from kvbus_storage.lsm.manifest_format import VersionEdit
 from tests.unit.storage.lsm_workload import (
     HIGHEST,
     LOWEST,
@@ -366,10 +366,10 @@ def test_a_range_that_is_dropped_is_compacted_away_once() -> None:
 
 
 def test_trivial_move_crosses_all_levels_in_one_edit(monkeypatch: pytest.MonkeyPatch) -> None:
-    edits: list[Edit] = []
+    edits: list[VersionEdit] = []
     install = Catalog.install
 
-    def noted(self: Catalog, edit: Edit) -> None:
+    def noted(self: Catalog, edit: VersionEdit) -> None:
         edits.append(edit)
         install(self, edit)
 

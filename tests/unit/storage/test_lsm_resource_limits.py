@@ -16,7 +16,7 @@ from kvbus_storage.log.format import Kind
 from kvbus_storage.log.recovery import recover_log
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.manifest import Manifest
-from kvbus_storage.lsm.manifest_format import Edit
+from kvbus_storage.lsm.manifest_format import VersionEdit
 from tests.unit.storage.lsm_workload import Clock, LateWorker, check_tidy, drain, opened, settle, state_of, used_bytes
 
 OPTIONS = EngineOptions(memory_bytes=1 << 20, compression="none")
@@ -77,7 +77,7 @@ def test_an_engine_stops_when_the_end_of_its_manifest_is_unknown(monkeypatch: py
     engine.flush()
     append = Manifest.append
 
-    def written_and_not_synced(self: Manifest, edit: Edit) -> None:
+    def written_and_not_synced(self: Manifest, edit: VersionEdit) -> None:
         append(self, edit)
         raise OSError(ENOSPC, "No space left on device")
 
@@ -124,7 +124,7 @@ def test_edit_is_applied_even_without_space_for_its_guards(monkeypatch: pytest.M
     engine, worker = opened(disk, options, clock)
     install = Catalog.install
 
-    def no_guards(self: Catalog, edit: Edit) -> None:
+    def no_guards(self: Catalog, edit: VersionEdit) -> None:
         if edit.guards is not None:
             raise OSError(ENOSPC, "No space left on device")
         install(self, edit)
@@ -187,12 +187,12 @@ def test_write_error_reports_the_current_cause() -> None:
     log = CommitLog(disk, OPTIONS, recover_log(disk, 1, lambda record, segment: None), clock=clock, on_sync=None)
     full = OSError(ENOSPC, "No space left on device")
     log.stall(True)
-    assert "waiting to be flushed" in str(log.refusal())
-    log.survive(full)
-    assert "full" in str(log.refusal())
+    assert "waiting to be flushed" in str(log.read_only_error())
+    log.handle_write_error(full)
+    assert "full" in str(log.read_only_error())
     clock.now_s += 5
     log.commit()
-    assert "waiting to be flushed" in str(log.refusal())
+    assert "waiting to be flushed" in str(log.read_only_error())
     assert log.read_only
     log.stall(False)
     assert not log.read_only

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.lsm.manifest import Manifest, apply_all, make_only, read_manifest, write_manifest
+from kvbus_storage.lsm.manifest import Manifest, apply_all, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
     AddedTable,
-    Edit,
+    VersionEdit,
     decode_edit,
     encode_edit,
     encode_header,
@@ -40,7 +40,7 @@ metas = st.builds(
     last_key=keys,
 )
 edits = st.builds(
-    Edit,
+    VersionEdit,
     added=st.lists(st.builds(AddedTable, level=st.integers(0, 255), run=u64, meta=metas), max_size=3),
     removed=st.lists(u64, max_size=3),
     hidden=st.lists(st.tuples(u64, keys, keys), max_size=3),
@@ -58,17 +58,19 @@ def table(number: int, level: int = 0, run: int = 1) -> AddedTable:
     return AddedTable(level, run, meta)
 
 
-def numbers(edit: Edit) -> list[int]:
+def numbers(edit: VersionEdit) -> list[int]:
     return [added.meta.number for added in edit.added]
 
 
 @given(edits)
-def test_edit_round_trips(edit: Edit) -> None:
+def test_edit_round_trips(edit: VersionEdit) -> None:
     assert decode_edit(encode_edit(edit)) == edit
 
 
 def test_parts_of_an_edit_are_the_documented_ones() -> None:
-    edit = Edit(added=[table(7, 1, 2)], removed=[3], hidden=[(7, b"s", b"e")], guards=[b"g"], base=4, flushed_lsn=5)
+    edit = VersionEdit(
+        added=[table(7, 1, 2)], removed=[3], hidden=[(7, b"s", b"e")], guards=[b"g"], base=4, flushed_lsn=5
+    )
     edit.applied[6] = 8
 
     def u64s(*values: int) -> bytes:
@@ -88,7 +90,7 @@ def test_parts_of_an_edit_are_the_documented_ones() -> None:
 
 
 @given(edits, st.data())
-def test_malformed_edit_is_rejected(edit: Edit, data: st.DataObject) -> None:
+def test_malformed_edit_is_rejected(edit: VersionEdit, data: st.DataObject) -> None:
     payload = encode_edit(edit)
     with pytest.raises(FormatError):
         decode_edit(payload + b"\0")
@@ -99,11 +101,11 @@ def test_malformed_edit_is_rejected(edit: Edit, data: st.DataObject) -> None:
 def test_edits_accumulate() -> None:
     whole = apply_all(
         [
-            Edit(base=3, flushed_lsn=9),
-            Edit(added=[table(1), table(2)], guards=[b"m"], base=4, flushed_lsn=12),
-            Edit(hidden=[(1, b"a", b"b"), (2, b"a", b"b")], applied={5: 1}),
-            Edit(added=[table(3, 1, 0)], removed=[1], hidden=[(3, b"x", b"y")], guards=[b"c"]),
-            Edit(added=[table(2, 1, 0)], applied={5: 2}),
+            VersionEdit(base=3, flushed_lsn=9),
+            VersionEdit(added=[table(1), table(2)], guards=[b"m"], base=4, flushed_lsn=12),
+            VersionEdit(hidden=[(1, b"a", b"b"), (2, b"a", b"b")], applied={5: 1}),
+            VersionEdit(added=[table(3, 1, 0)], removed=[1], hidden=[(3, b"x", b"y")], guards=[b"c"]),
+            VersionEdit(added=[table(2, 1, 0)], applied={5: 2}),
         ]
     )
     assert [(added.meta.number, added.level) for added in whole.added] == [(2, 1), (3, 1)]
@@ -114,26 +116,26 @@ def test_edits_accumulate() -> None:
 
 def test_edit_that_removes_an_unknown_table_is_rejected() -> None:
     with pytest.raises(FormatError, match="table 2"):
-        apply_all([Edit(added=[table(1)]), Edit(removed=[1]), Edit(removed=[2])])
+        apply_all([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[2])])
     with pytest.raises(FormatError, match="table 1"):
-        apply_all([Edit(added=[table(1)]), Edit(removed=[1]), Edit(removed=[1])])
+        apply_all([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[1])])
 
 
-def start_manifest(disk: MemoryDisk, number: int, everything: Edit) -> Manifest:
+def start_manifest(disk: MemoryDisk, number: int, everything: VersionEdit) -> Manifest:
     """Write a manifest and remove all others."""
     manifest = write_manifest(disk, number, everything)
-    make_only(disk, number)
+    make_current(disk, number)
     return manifest
 
 
 def with_edits(count: int, number: int = 1) -> tuple[MemoryDisk, list[int]]:
     """Return a disk whose manifest has an empty initial state and ``count`` edits, and the offset of each edit."""
     disk = MemoryDisk()
-    manifest = start_manifest(disk, number, Edit(base=1, flushed_lsn=0))
+    manifest = start_manifest(disk, number, VersionEdit(base=1, flushed_lsn=0))
     begins: list[int] = []
     for each in range(1, count + 1):
         begins.append(manifest.size_bytes)
-        manifest.append(Edit(added=[table(each)]))
+        manifest.append(VersionEdit(added=[table(each)]))
     return disk, [*begins, manifest.size_bytes]
 
 
@@ -168,7 +170,7 @@ def test_corrupt_edit_before_a_valid_one_is_reported() -> None:
 
 def test_edit_is_valid_only_at_its_own_position_and_in_its_own_manifest() -> None:
     disk, begins = with_edits(2)
-    payload = encode_edit(Edit(removed=[1]))
+    payload = encode_edit(VersionEdit(removed=[1]))
     file = disk.files[manifest_name(1)]
     whole = bytes(file.data)
     for number, offset in ((1, begins[-1] - 1), (1, 0), (2, begins[-1])):
@@ -202,7 +204,7 @@ def test_leftover_of_the_same_number_is_overwritten(caplog: pytest.LogCaptureFix
     torn.append(encode_header(2)[:10])
     assert read_manifest(disk)[0] == 1
     assert caplog.messages == ["using manifest-00000001; the process exited while writing manifest-00000002"]
-    start_manifest(disk, 2, Edit(base=5, flushed_lsn=9))
+    start_manifest(disk, 2, VersionEdit(base=5, flushed_lsn=9))
     assert disk.list() == [manifest_name(2)]
     assert apply_all(read_manifest(disk)[1]).base == 5
 
@@ -244,9 +246,9 @@ def test_interrupted_first_manifest_is_rewritten_until_complete() -> None:
     firsts: list[MemoryDisk] = []
     disk = MemoryDisk()
     disk.on_step = lambda: firsts.append(disk.crash(Random(len(firsts))))
-    start_manifest(disk, 1, Edit(base=1, flushed_lsn=0))
+    start_manifest(disk, 1, VersionEdit(base=1, flushed_lsn=0))
     for first in firsts:
         first.on_step = partial(lambda image: seconds.append(image.crash(Random(len(seconds)))), first)
-        start_manifest(first, read_manifest(first)[0] + 1, Edit(base=1, flushed_lsn=0))
+        start_manifest(first, read_manifest(first)[0] + 1, VersionEdit(base=1, flushed_lsn=0))
     for image in (*firsts, *seconds):
-        assert apply_all(read_manifest(image)[1]) == Edit(base=1, flushed_lsn=0, guards=[])
+        assert apply_all(read_manifest(image)[1]) == VersionEdit(base=1, flushed_lsn=0, guards=[])

@@ -338,7 +338,7 @@ def test_scan_matches_sorted_keys_after_any_operations(seed: int) -> None:
         if random.random() < 0.2:
             if random.random() < 0.5:
                 list(table.scan(LOWEST, HIGHEST))
-            table.take_back(undo)
+            table.roll_back(undo)
         else:
             oracle.update(zip(keys, records, strict=True))
         start, end = sorted((random.randbytes(1), random.randbytes(1)))

@@ -24,7 +24,7 @@ from kvbus_storage.log.format import (
     encode_record_head,
 )
 from kvbus_storage.log.payload import encode_batch
-from kvbus_storage.lsm.manifest_format import AddedTable, Edit, encode_edit, encode_record
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, encode_edit, encode_record
 from kvbus_storage.lsm.manifest_format import encode_header as manifest_header
 from kvbus_storage.table.format import FOOTER_BYTES, decode_footer
 from kvbus_storage.tools.manifest_scan import ManifestScan
@@ -47,7 +47,7 @@ def report(files: Files, name: str) -> FileReport:
     return found
 
 
-def manifest(number: int, *edits: Edit) -> bytes:
+def manifest(number: int, *edits: VersionEdit) -> bytes:
     """Write a manifest of these edits."""
     data = manifest_header(number)
     for edit in edits:
@@ -55,7 +55,7 @@ def manifest(number: int, *edits: Edit) -> bytes:
     return data
 
 
-def whole_edit() -> Edit:
+def whole_edit() -> VersionEdit:
     """Return a single edit that is equivalent to the stored manifest."""
     found = ManifestScan(stored_files().contents[MANIFEST], MANIFEST).whole
     assert found is not None
@@ -281,7 +281,7 @@ def test_without_a_valid_manifest_the_other_files_are_checked_individually() -> 
 
 
 def test_inconsistent_edits_are_corruption() -> None:
-    files = stored_files().with_file(MANIFEST, manifest(1, whole_edit(), Edit(removed=[99])))
+    files = stored_files().with_file(MANIFEST, manifest(1, whole_edit(), VersionEdit(removed=[99])))
     ((offset, what),) = files.damage()[MANIFEST]
     assert what == "the edit removes table 99, which is not there"
     assert offset == len(manifest(1, whole_edit()))
@@ -291,7 +291,7 @@ def test_inconsistent_edits_are_corruption() -> None:
 
 def test_tables_of_one_run_that_overlap_are_corruption() -> None:
     edit = whole_edit()
-    same = Edit(added=[AddedTable(1, 0, each.meta) for each in edit.added], base=edit.base, flushed_lsn=6)
+    same = VersionEdit(added=[AddedTable(1, 0, each.meta) for each in edit.added], base=edit.base, flushed_lsn=6)
     ((offset, what),) = stored_files().with_file(MANIFEST, manifest(1, same)).damage()[MANIFEST]
     assert (offset, what) == (None, "tables 5 and 6 of level 1 overlap at 00000001/2/key 020")
 
@@ -304,7 +304,7 @@ def test_a_table_must_be_the_one_that_the_manifest_names() -> None:
         "first and last key": replace(six.meta, first_key=engine_key(19)),
         "bytes, the file has": replace(six.meta, size_bytes=7),
     }.items():
-        said = Edit(added=[five, AddedTable(0, 7, changed)], base=edit.base, flushed_lsn=edit.flushed_lsn)
+        said = VersionEdit(added=[five, AddedTable(0, 7, changed)], base=edit.base, flushed_lsn=edit.flushed_lsn)
         ((_, what),) = stored_files().with_file(MANIFEST, manifest(1, said)).damage()["table-00000006"]
         assert name in what
     swapped = stored_files().with_file("table-00000006", stored_files().contents["table-00000005"])

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from threading import Event
 from time import monotonic, sleep
 
-from kvbus.system.dns import HostNames, resolve
+from kvbus.system.dns import Resolver, resolve
 
 
-def answer_of(names: HostNames, host: str, unlike: Sequence[str] = ()) -> Sequence[str]:
+def answer_of(names: Resolver, host: str, unlike: Sequence[str] = ()) -> Sequence[str]:
     give_up = monotonic() + 10.0
     while (found := names.addresses(host)) == unlike:
         assert monotonic() < give_up
@@ -27,7 +27,7 @@ def test_hanging_lookup_does_not_block_other_lookups() -> None:
             return ["10.0.0.1"]
         return ["10.0.0.2"]
 
-    names = HostNames(hang_at_first)
+    names = Resolver(hang_at_first)
     try:
         names.look_up("dead", 0.0)
         names.look_up("alive", 0.0)
@@ -48,7 +48,7 @@ def test_failed_lookup_keeps_the_previous_address() -> None:
             raise OSError("unknown name")
         return answers.pop()
 
-    names = HostNames(forget)
+    names = Resolver(forget)
     names.look_up("n1", 0.0)
     assert answer_of(names, "n1") == ["10.0.0.1"]
     names.look_up("n1", 5.0)

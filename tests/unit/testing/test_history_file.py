@@ -74,7 +74,10 @@ def test_integer_may_be_written_as_a_float() -> None:
             '{"client": 1, "op": "get", "key": "k", "start": 0, "found": "a"}',
             'line 3: found must be a list of strings, not "a"',
         ),
-        ('{"client": 1, "op": "get", "key": "k", "start": 0, "found": [1]}', "found must be a list of strings, not [1]"),
+        (
+            '{"client": 1, "op": "get", "key": "k", "start": 0, "found": [1]}',
+            "found must be a list of strings, not [1]",
+        ),
         (
             '{"client": 1, "op": "get", "key": "k", "start": 0, "final": 1}',
             "line 3: final must be true or false, not 1",

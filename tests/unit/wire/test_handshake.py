@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.changes import joined, lost
+from kvbus.core.topology.changes import add_member, force_remove_members
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.cbor import dumps
-from kvbus.wire.handshake import Handshake, Known
+from kvbus.wire.handshake import Handshake, KnownPeer
 from kvbus.wire.peer_frames import HELLO, PEER_PROTOCOL_VERSION, Hello, decode_hello, decode_welcome, encode_welcome
 
 OWN = Hello(version=PEER_PROTOCOL_VERSION, cluster="c", name="n1", node_id="id1", incarnation=1, epoch=1, agreement="a")
@@ -21,14 +21,14 @@ PEER = replace(OWN, name="n2", node_id="id2", incarnation=5)
 MEMBERS = {"n1": NodeIndex(0), "n2": NodeIndex(1)}
 
 
-def handshake(**known: Known) -> Handshake:
+def handshake(**known: KnownPeer) -> Handshake:
     return Handshake(OWN, MEMBERS, known, joined=True)
 
 
 def test_a_member_is_accepted_and_remembered() -> None:
     shake = handshake()
-    assert shake.judge(PEER) is None
-    assert shake.known == {"n2": Known("id2", 5)}
+    assert shake.check_hello(PEER) is None
+    assert shake.known == {"n2": KnownPeer("id2", 5)}
     assert shake.member("n2") == 1
 
 
@@ -40,47 +40,47 @@ def test_a_member_is_accepted_and_remembered() -> None:
      ({"node_id": "id9"}, "data directory since"), ({"incarnation": 4}, "stop the older process")],
 )  # fmt: skip
 def test_rejection_names_the_fix_and_records_nothing(change: dict[str, object], reason: str) -> None:
-    shake = handshake(n2=Known("id2", 5))
-    refused = shake.judge(decode_hello(bytes([HELLO]) + dumps({**_fields(PEER), **change})))
+    shake = handshake(n2=KnownPeer("id2", 5))
+    refused = shake.check_hello(decode_hello(bytes([HELLO]) + dumps({**_fields(PEER), **change})))
     assert refused is not None
     assert reason in refused.reason
     assert refused.fences is (not change.keys().isdisjoint(("node_id", "incarnation")))
-    assert shake.known == {"n2": Known("id2", 5)}
+    assert shake.known == {"n2": KnownPeer("id2", 5)}
 
 
 def test_two_clusters_with_the_same_name_reject_and_forget_each_other() -> None:
-    ours = handshake(n2=Known("id2", 5))
+    ours = handshake(n2=KnownPeer("id2", 5))
     theirs = replace(PEER, node_id="id9", incarnation=6)
-    refused = ours.judge(replace(theirs, to="n1", knows="id8"))
+    refused = ours.check_hello(replace(theirs, to="n1", knows="id8"))
     assert refused is not None
     assert "another cluster" in refused.reason
     assert not refused.fences
-    assert ours.known == {"n2": Known("id2", 5)}
+    assert ours.known == {"n2": KnownPeer("id2", 5)}
     # A member with a new directory either does not know this node yet or knows its current identity.
-    assert ours.judge(replace(theirs, to="n1")) is None
-    assert handshake(n2=Known("id2", 5)).judge(replace(theirs, to="n1", knows="id1")) is None
+    assert ours.check_hello(replace(theirs, to="n1")) is None
+    assert handshake(n2=KnownPeer("id2", 5)).check_hello(replace(theirs, to="n1", knows="id1")) is None
 
 
 def test_same_incarnation_may_reconnect_and_a_later_one_replaces_it() -> None:
-    shake = handshake(n2=Known("id2", 5))
-    assert shake.judge(PEER) is None
-    assert shake.judge(replace(PEER, incarnation=6)) is None
-    assert shake.judge(PEER) is not None
+    shake = handshake(n2=KnownPeer("id2", 5))
+    assert shake.check_hello(PEER) is None
+    assert shake.check_hello(replace(PEER, incarnation=6)) is None
+    assert shake.check_hello(PEER) is not None
 
 
 def test_member_with_a_replaced_directory_is_notified_on_every_hello() -> None:
-    shake = handshake(n2=Known("id2", 5))
+    shake = handshake(n2=KnownPeer("id2", 5))
     new = replace(PEER, node_id="id9", incarnation=6, joined=False)
     for hello in (new, new, replace(new, joined=True)):
-        assert shake.judge(hello) is None
-        assert shake.is_to_fill(hello)
+        assert shake.check_hello(hello) is None
+        assert shake.needs_rebuild(hello)
     later = replace(new, incarnation=7, joined=True)
-    assert shake.judge(later) is None
-    assert not shake.is_to_fill(later)
+    assert shake.check_hello(later) is None
+    assert not shake.needs_rebuild(later)
 
 
 def test_new_directory_too_soon_after_the_last_start_gets_a_wait_time() -> None:
-    refused = handshake(n2=Known("id2", 5)).judge(replace(PEER, node_id="id9", incarnation=4, joined=False))
+    refused = handshake(n2=KnownPeer("id2", 5)).check_hello(replace(PEER, node_id="id9", incarnation=4, joined=False))
     assert refused is not None
     assert "start it again in 30 s" in refused.reason
 
@@ -88,16 +88,22 @@ def test_new_directory_too_soon_after_the_last_start_gets_a_wait_time() -> None:
 def test_unknown_member_is_new_but_must_rebuild_if_killed_before_joining() -> None:
     shake = handshake()
     new = replace(PEER, joined=False)
-    assert shake.judge(new) is None
-    assert not shake.is_to_fill(new)
+    assert shake.check_hello(new) is None
+    assert not shake.needs_rebuild(new)
     again = replace(new, incarnation=6)
-    assert shake.judge(again) is None
-    assert shake.is_to_fill(again)
+    assert shake.check_hello(again) is None
+    assert shake.needs_rebuild(again)
 
 
 def test_each_peer_verdict_on_the_local_directory_is_reported_once() -> None:
     shake = Handshake(OWN, MEMBERS, {}, joined=False)
-    assert [shake.welcomed(fills) for fills in (False, False, True, True, False)] == [True, False, True, False, False]
+    assert [shake.handle_welcome(fills) for fills in (False, False, True, True, False)] == [
+        True,
+        False,
+        True,
+        False,
+        False,
+    ]
     assert (shake.own.joined, shake.filling) == (True, True)
 
 
@@ -140,9 +146,9 @@ def topology(*names: str) -> Topology:
 
 def test_departed_member_is_fenced_and_notified_regardless_of_its_topology() -> None:
     known = topology("n1", "n2", "n3")
-    known.renew(lost(known.state, "n2"))
+    known.renew(force_remove_members(known.state, "n2"))
     shake = Handshake(OWN, known.index, {}, joined=True, topology=known)
-    refused = shake.judge(PEER)
+    refused = shake.check_hello(PEER)
     assert refused is not None
     assert (refused.fences, refused.has_left) == (True, True)
     assert "join again with an empty data directory" in refused.reason
@@ -152,21 +158,21 @@ def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> No
     known = topology("n1", "n2")
     shake = Handshake(OWN, known.index, {}, joined=True, topology=known)
     newcomer = replace(PEER, name="n3", epoch=2)
-    refused = shake.judge(newcomer)
+    refused = shake.check_hello(newcomer)
     assert refused is not None
     assert not refused.fences
     assert "has not received yet" in refused.reason
-    known.renew(joined(known.state, replace(known.members[0], name="n3"), "v3"))
-    shake.renewed()
-    assert shake.judge(newcomer) is None
+    known.renew(add_member(known.state, replace(known.members[0], name="n3"), "v3"))
+    shake.topology_changed()
+    assert shake.check_hello(newcomer) is None
     assert shake.own.epoch == 2
 
 
 def test_new_member_with_a_reused_name_is_not_mistaken_for_the_old_one() -> None:
     known = topology("n1", "n2", "n3")
-    shake = Handshake(OWN, known.index, {"n2": Known("id2", 5)}, joined=True, topology=known)
-    known.renew(lost(known.state, "n2"))
-    known.renew(joined(known.state, replace(known.members[0], name="n2"), "v2"))
-    shake.renewed()
+    shake = Handshake(OWN, known.index, {"n2": KnownPeer("id2", 5)}, joined=True, topology=known)
+    known.renew(force_remove_members(known.state, "n2"))
+    known.renew(add_member(known.state, replace(known.members[0], name="n2"), "v2"))
+    shake.topology_changed()
     assert shake.known == {}
-    assert shake.judge(replace(PEER, node_id="id9", incarnation=1, epoch=3)) is None
+    assert shake.check_hello(replace(PEER, node_id="id9", incarnation=1, epoch=3)) is None

@@ -37,8 +37,8 @@ def taken(*bodies: dict[Any, Any] | bytes, origin: ClientOrigin | PeerOrigin = O
     collector, tick = intake(), Tick(0.0, 0)
     for body in bodies:
         collector.add(origin, body if isinstance(body, bytes) else dumps(body))
-    refused = collector.hand_over(tick)
-    assert collector.hand_over(Tick(0.0, 0)) == []
+    refused = collector.drain_into(tick)
+    assert collector.drain_into(Tick(0.0, 0)) == []
     return tick, refused
 
 
@@ -182,7 +182,7 @@ def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
     collector = intake()
     for body in (dumps({"id": 7, "op": "ping"}), dumps({"op": "ping", "id": 8}), b"\xff"):
         collector.shed(ORIGIN, body)
-    told = [(call.id, call.error and call.error.code) for call in collector.hand_over(Tick(0.0, 0))]
+    told = [(call.id, call.error and call.error.code) for call in collector.drain_into(Tick(0.0, 0))]
     assert told == [(7, "overloaded"), (8, "overloaded"), (None, "overloaded")]
 
 
@@ -190,7 +190,7 @@ def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> No
     collector, tick = intake(), Tick(0.0, 0)
     for number, waited_ms in enumerate((0, 49, 60, 99, 1234)):
         collector.add(ORIGIN, dumps({"id": number, "op": "get", "key": b"k"}), waited_ms)
-    assert collector.hand_over(tick) == []
+    assert collector.drain_into(tick) == []
     found = [([call.id for call in columns.calls], columns.options.deadline_ms) for columns in tick.requests]
     assert found == [([0, 1], 5000), ([2, 3], 4950), ([4], 3800)]
 
@@ -206,7 +206,7 @@ def test_request_that_waited_past_its_deadline_is_not_started(
 ) -> None:
     collector, tick = intake(), Tick(0.0, 0)
     collector.add(ORIGIN, dumps({"id": 1, "op": "ping", **fields}), waited_ms)
-    refused = collector.hand_over(tick)
+    refused = collector.drain_into(tick)
     assert [call.error and call.error.code for call in refused] == ([] if expected is None else [expected])
     assert len(tick.node_requests) == (expected is None)
 
@@ -292,7 +292,7 @@ def test_rejected_request_retains_nothing_from_its_tick() -> None:
         collector = intake()
         for body in (b"\xff", dumps({"id": 1, "op": "get", "key": bytes(400)}), dumps({"id": 1, "op": "nothing"})):
             collector.add(ORIGIN, body)
-        return ref(turn), collector.hand_over(tick)
+        return ref(turn), collector.drain_into(tick)
 
     gc.disable()
     try:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.output import Output, failures_shown, say
+from kvbus.cli.output import Output, report_errors, say
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
     from kvbus.cli.cluster.init.plan import Plan
 
-_THERE = "/etc/kvbus"
+_CONFIG_DIR = "/etc/kvbus"
 
 
 def init(
@@ -37,29 +37,29 @@ def init(
     from kvbus.cli.cluster.init.machines import machines
     from kvbus.cli.cluster.init.plan import plan
 
-    with failures_shown(Output.TABLE):
+    with report_errors(Output.TABLE):
         made = plan(folder, machines(members), insecure=insecure)
         made.write(folder)
-        _say_steps(folder, made)
+        _print_steps(folder, made)
 
 
-def _say_steps(folder: Path, made: Plan) -> None:
+def _print_steps(folder: Path, made: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
     from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 
     where = shell_word(folder)
-    own = f"{_THERE}/*.toml {_THERE}/*.key" if made.has_keys else f"{_THERE}/{CONFIG_FILE}"
-    key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.has_keys else ""
-    clients = [*made.asked, *(machine.client for machine in made.machines)]
+    own = f"{_CONFIG_DIR}/*.toml {_CONFIG_DIR}/*.key" if made.is_secured else f"{_CONFIG_DIR}/{CONFIG_FILE}"
+    key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.is_secured else ""
+    clients = [*made.join_addresses, *(machine.client for machine in made.machines)]
     say(f"{where} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
-    say(f"  useradd --system kvbus; install -d {_THERE}")
+    say(f"  useradd --system kvbus; install -d {_CONFIG_DIR}")
     say("On this machine:")
     for machine in made.machines:
-        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_THERE}/")
+        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_CONFIG_DIR}/")
     say("On each machine:")
     say(f"  chown kvbus {own}")
-    say(f"  systemctl enable --now {_THERE}/{UNIT_FILE}")
+    say(f"  systemctl enable --now {_CONFIG_DIR}/{UNIT_FILE}")
     say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")

@@ -78,7 +78,7 @@ def machines(text: str) -> list[Machine]:
         raise ConfigError(
             f"--members: {host} is a loopback address; use the address at which the other machines reach {name}"
         )
-    check_places(found)
+    check_data_centres(found)
     return found
 
 
@@ -123,7 +123,7 @@ def _is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else ip_address(address).is_loopback
 
 
-def check_places(found: Sequence[Machine]) -> None:
+def check_data_centres(found: Sequence[Machine]) -> None:
     """Check that either all machines or none of them have a data centre.
 
     Raises:

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from kvbus.cli.cluster.init.machines import Machine, check_places
+from kvbus.cli.cluster.init.machines import Machine, check_data_centres
 from kvbus.config.loader import load_config
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
@@ -21,9 +21,9 @@ from kvbus.security.new_keys import make_cluster
 
 CONFIG_FILE, UNIT_FILE, KEYS = "kvbus.toml", "kvbus.service", "keys"
 _HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
-_MOST_COPIES = 3
+_MAX_REPLICAS = 3
 # Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
-_RAFT_GROUPS, _THEIR_NODES = 8, 5
+_RAFT_GROUPS, _NODES_PER_GROUP_SET = 8, 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +36,10 @@ class Plan:
 
     machines: Sequence[Machine]
     shared: Mapping[str, object]
-    asked: Sequence[str] = ()
+    join_addresses: Sequence[str] = ()
 
     @property
-    def has_keys(self) -> bool:
+    def is_secured(self) -> bool:
         """Whether the nodes read credentials from the directory of their configuration file."""
         return _table(self.shared, "security").get("keys") == "."
 
@@ -50,7 +50,7 @@ class Plan:
             ConfigError: A target path already exists, or the cluster's credentials are missing.
             OSError: A file cannot be written.
         """
-        makes_keys = self.has_keys and not self.asked
+        makes_keys = self.is_secured and not self.join_addresses
         names = [machine.name for machine in self.machines]
         if KEYS in names:
             raise ConfigError(
@@ -59,7 +59,7 @@ class Plan:
         for name in [*names, KEYS] if makes_keys else names:
             if (folder / name).exists():
                 raise ConfigError(f"{folder / name} already exists; move it, or choose another --dir")
-        if self.has_keys and self.asked and not (folder / KEYS / CLUSTER_FILE).exists():
+        if self.is_secured and self.join_addresses and not (folder / KEYS / CLUSTER_FILE).exists():
             raise ConfigError(
                 f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
             )
@@ -81,10 +81,10 @@ class Plan:
 
     def _write_machine(self, place: Path, machine: Machine) -> None:
         place.mkdir()
-        settings = toml_text({**machine.own_settings(joins=bool(self.asked)), **self.shared})
+        settings = toml_text({**machine.own_settings(joins=bool(self.join_addresses)), **self.shared})
         (place / CONFIG_FILE).write_text(_HEADING.format(machine.name) + settings, encoding="utf-8")
         (place / UNIT_FILE).write_bytes(files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_bytes())
-        if self.has_keys:
+        if self.is_secured:
             # Symbolic links ensure that copying the directory to its machine copies the current credentials.
             for name in (CLUSTER_FILE, CLIENTS_FILE):
                 (place / name).symlink_to(Path("..", KEYS, name))
@@ -98,20 +98,20 @@ def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
     """
     configs = {path: read_toml(path) for path in sorted(folder.glob(f"*/{CONFIG_FILE}"))}
     if not configs:
-        return Plan(machines, _first(cluster_name(folder.absolute()), machines, insecure=insecure))
+        return Plan(machines, _new_cluster_settings(cluster_name(folder.absolute()), machines, insecure=insecure))
     if insecure:
         raise ConfigError(
             f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
         )
-    return _joining(configs, machines)
+    return _join_plan(configs, machines)
 
 
-def _first(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapping[str, object]:
+def _new_cluster_settings(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapping[str, object]:
     groups = _RAFT_GROUPS
-    while groups * _THEIR_NODES < len(machines) * _RAFT_GROUPS:
+    while groups * _NODES_PER_GROUP_SET < len(machines) * _RAFT_GROUPS:
         groups *= 2
     dcs = [each.dc for each in machines if each.dc]
-    copies = {"replicas": {dc: min(_MOST_COPIES, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
+    copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in machines]
     return {
         "cluster": {"name": cluster, "raft_groups": groups, **copies, "initial_members": members},
@@ -120,14 +120,14 @@ def _first(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapp
     }
 
 
-def _joining(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Machine]) -> Plan:
+def _join_plan(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Machine]) -> Plan:
     """Plan joining nodes that have the same settings as the existing nodes."""
     came_later = [load_config(path, {}) for path, each in configs.items() if "join" in _table(each, "cluster")]
     had = next((each for each in configs.values() if "initial_members" in _table(each, "cluster")), None)
     had = had or next(iter(configs.values()))
     cluster = _table(had, "cluster")
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
-    check_places([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
+    check_data_centres([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
     names = [machine.name for machine in machines]
     # A node that replaced an initial member has a different address, which only its own file records.
     clients = {each["name"]: each["client"] for each in members}

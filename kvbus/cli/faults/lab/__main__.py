@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from kvbus.cli.faults.lab.cluster import Stage
-from kvbus.cli.faults.lab.namespaces import check_enclosed, leave_interrupts
-from kvbus.cli.output import Output, failures_shown, say, waiting
+from kvbus.cli.faults.lab.cluster import LabCluster
+from kvbus.cli.faults.lab.namespaces import check_enclosed, ignore_interrupts
+from kvbus.cli.output import Output, report_errors, say, waiting
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
@@ -20,26 +20,26 @@ def inside(
 ) -> None:
     """Start ``nodes`` nodes and run the built-in scenario, or run ``command`` and exit with its status."""
     check_enclosed(lifeline)
-    leave_interrupts()
-    with failures_shown(output):
-        stage = Stage(nodes)
+    ignore_interrupts()
+    with report_errors(output):
+        stage = LabCluster(nodes)
         with waiting("starting") as progress:
             stage.start(progress)
         if command:
             raise typer.Exit(_run(command, stage))
-        _prove(stage, output)
+        _run_and_report(stage, output)
 
 
-def _prove(stage: Stage, output: Output) -> None:
+def _run_and_report(stage: LabCluster, output: Output) -> None:
     from kvbus.cli.faults.lab.report import LabFailed, Report
-    from kvbus.cli.faults.lab.scenario import prove
+    from kvbus.cli.faults.lab.scenario import run_scenario
 
     names = stage.network.names
-    tell = say if output is Output.TABLE else _keep_quiet
+    tell = say if output is Output.TABLE else _discard
     tell(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
-        prove(stage, report, tell)
+        run_scenario(stage, report, tell)
     except LabFailed:
         if output is Output.TABLE:
             report.show(names, output)
@@ -47,12 +47,12 @@ def _prove(stage: Stage, output: Output) -> None:
     report.show(names, output)
 
 
-def _run(command: list[str], stage: Stage) -> int:
+def _run(command: list[str], stage: LabCluster) -> int:
     code = subprocess.run(command, env=stage.environment(), check=False).returncode
     return code if code >= 0 else 128 - code
 
 
-def _keep_quiet(text: str) -> None:
+def _discard(text: str) -> None:
     """Discard a progress line, so that it does not mix with JSON output."""
 
 

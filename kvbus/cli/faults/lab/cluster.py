@@ -10,7 +10,7 @@ from typing import cast
 
 from kvbus.cli.faults.lab.network import LAB_VARIABLE, Network, address_of, new_network
 from kvbus.client import Client
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import write_configs
@@ -22,7 +22,7 @@ _KEYSPACE = "default"
 _POLL_SECONDS = 0.02
 
 
-class Stage:
+class LabCluster:
     """A cluster of ``count`` nodes, each in its own network namespace. The nodes die when this process exits."""
 
     def __init__(self, count: int) -> None:
@@ -42,7 +42,7 @@ class Stage:
             raise ConfigError("the lab does not support secured clusters; unset KVBUS_SECURITY__KEYS")
         self.network.build()
         write_configs(self.nodes, mode=None, extra=None, environ=os.environ, insecure=True)
-        started = [start(node, within=self.network.inside(node.name)) for node in self.nodes]
+        started = [start(node, within=self.network.nsenter_prefix(node.name)) for node in self.nodes]
         self.nodes = [replace(each.node, pid=each.process.pid) for each in started]
         ClusterFolder(self.network.folder).write(self.nodes)
         wait_until_ready(started, [], progress)
@@ -70,18 +70,18 @@ class Stage:
         partition = partition_of(key_hash(_KEYSPACE, key), partition_shift(len(owners)))
         return [str(members[index]["name"]) for index in owners[partition]]
 
-    def state(self, way: Way) -> str:
+    def state(self, way: LinkDirection) -> str:
         """Return the state of a link (``up``, ``silent`` or ``down``) as reported by the first node of ``way``."""
         members = readiness(self.node(way[0]).http).get("members")
         return str(cast("Mapping[str, object]", members).get(way[1])) if isinstance(members, dict) else ""
 
-    def wait_for(self, state: str, ways: Sequence[Way], limit_seconds: float) -> dict[Way, float]:
+    def wait_for(self, state: str, ways: Sequence[LinkDirection], limit_seconds: float) -> dict[LinkDirection, float]:
         """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
 
         Links that do not reach the state within ``limit_seconds`` are missing from the result.
         """
         begun = monotonic()
-        seen: dict[Way, float] = {}
+        seen: dict[LinkDirection, float] = {}
         while len(seen) < len(ways) and monotonic() - begun < limit_seconds:
             for way in ways:
                 if way not in seen and self.state(way) == state:

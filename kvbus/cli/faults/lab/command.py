@@ -7,11 +7,11 @@ from typing import Annotated, NamedTuple, cast
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, failures_shown, print_json, say
+from kvbus.cli.output import Output, print_json, report_errors, say
 
 # The scenario splits three replicas into a side that reaches W = 2 and a side that does not. The upper limit exists
 # because each node is a separate process.
-LEAST_NODES, MOST_NODES = 3, 9
+MIN_NODES, MAX_NODES = 3, 9
 
 app = typer.Typer(
     invoke_without_command=True,
@@ -20,7 +20,7 @@ app = typer.Typer(
 )
 
 
-class _Wanted(NamedTuple):
+class _LabOptions(NamedTuple):
     """The options that precede the subcommand."""
 
     nodes: int
@@ -30,7 +30,7 @@ class _Wanted(NamedTuple):
 @app.callback()
 def lab(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option(min=LEAST_NODES, max=MOST_NODES, help="The number of nodes.")] = LEAST_NODES,
+    nodes: Annotated[int, typer.Option(min=MIN_NODES, max=MAX_NODES, help="The number of nodes.")] = MIN_NODES,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Test real network partitions, with each node in its own network namespace. Needs Linux and root.
@@ -40,7 +40,7 @@ def lab(
     of a network partition, and how long detection and recovery take.
     The lab leaves nothing behind, even after SIGKILL.
     """
-    context.obj = _Wanted(nodes, output)
+    context.obj = _LabOptions(nodes, output)
     if context.invoked_subcommand is None:
         _enter(context.obj, [])
 
@@ -53,7 +53,7 @@ def run(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="A program and its arguments, after --.")],
 ) -> None:
     """Run your own command in the lab. KVBUS_CONNECT lists the nodes, and kvbus lab cut and heal are available."""
-    _enter(cast("_Wanted", context.obj), command)
+    _enter(cast("_LabOptions", context.obj), command)
 
 
 @app.command()
@@ -64,12 +64,12 @@ def cut(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Create a network partition from inside a lab. Network partitions are cumulative until kvbus lab heal."""
-    from kvbus.cli.faults.lab.network import surrounding_network
-    from kvbus.core.faults.partition_spec import parted_ways
+    from kvbus.cli.faults.lab.network import current_network
+    from kvbus.core.faults.partition_spec import parse_partition
 
-    with failures_shown(output):
-        network = surrounding_network()
-        ways = parted_ways(sides, network.names)
+    with report_errors(output):
+        network = current_network()
+        ways = parse_partition(sides, network.names)
         network.cut(ways)
         if output is Output.JSON:
             print_json({"cut": ways})
@@ -80,19 +80,19 @@ def cut(
 @app.command()
 def heal(output: OutputOption = Output.TABLE) -> None:
     """Remove all network partitions from inside a lab. The nodes reconnect within a few seconds."""
-    from kvbus.cli.faults.lab.network import surrounding_network
+    from kvbus.cli.faults.lab.network import current_network
 
-    with failures_shown(output):
-        surrounding_network().heal()
+    with report_errors(output):
+        current_network().heal()
         if output is Output.JSON:
             print_json({"cut": []})
         else:
             say("healed")
 
 
-def _enter(wanted: _Wanted, command: list[str]) -> None:
-    from kvbus.cli.faults.lab.namespaces import run_enclosed
+def _enter(wanted: _LabOptions, command: list[str]) -> None:
+    from kvbus.cli.faults.lab.namespaces import run_in_namespaces
 
-    with failures_shown(wanted.output):
-        code = run_enclosed(wanted.nodes, wanted.output, command)
+    with report_errors(wanted.output):
+        code = run_in_namespaces(wanted.nodes, wanted.output, command)
     raise typer.Exit(code)

@@ -29,7 +29,7 @@ from typing import NamedTuple
 from kvbus.cli.faults.lab.network import BRIDGE_RULES, DATA_MOUNT
 from kvbus.cli.output import Output
 from kvbus.errors import ConfigError, KvbusError
-from kvbus.local.process import module_environment, run_module
+from kvbus.local.process import module_command, module_environment
 from kvbus.system.shell_quoting import shell_word
 
 _ENTER = (
@@ -47,7 +47,7 @@ _PACKAGES = {
 _ROOT = 0
 
 
-class _Trial(NamedTuple):
+class _Requirement(NamedTuple):
     """A command that tests one requirement of the lab, and the fix to suggest if it fails."""
 
     command: tuple[str, ...]
@@ -55,24 +55,26 @@ class _Trial(NamedTuple):
     fix: str
 
 
-_TRIALS = (
-    _Trial(
+_REQUIREMENTS = (
+    _Requirement(
         ("true",),
         "its own namespaces",
         "if this is a container, start it with --privileged; otherwise upgrade util-linux",
     ),
-    _Trial(("mount", "--types", "tmpfs", "kvbus-lab", DATA_MOUNT), f"a tmpfs at {DATA_MOUNT}", "create that directory"),
-    _Trial(
+    _Requirement(
+        ("mount", "--types", "tmpfs", "kvbus-lab", DATA_MOUNT), f"a tmpfs at {DATA_MOUNT}", "create that directory"
+    ),
+    _Requirement(
         ("ip", "link", "add", "kvbus-lab", "type", "bridge"),
         "a network bridge",
         "run modprobe bridge, or use a kernel with CONFIG_BRIDGE",
     ),
-    _Trial(
+    _Requirement(
         ("ip", "link", "add", "kvbus-lab", "type", "veth"),
         "pairs of virtual network devices",
         "run modprobe veth, or use a kernel with CONFIG_VETH",
     ),
-    _Trial(
+    _Requirement(
         ("nft", BRIDGE_RULES),
         "nftables rules on a bridge",
         "run modprobe nf_tables, or use a kernel with CONFIG_NF_TABLES_BRIDGE",
@@ -80,11 +82,11 @@ _TRIALS = (
 )
 
 
-class LabEnded(KvbusError):
+class LabKilled(KvbusError):
     """The lab was killed from outside."""
 
 
-def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
+def run_in_namespaces(nodes: int, output: Output, command: Sequence[str]) -> int:
     """Run a lab with ``nodes`` nodes and return its exit status.
 
     The lab runs ``command``, or the built-in scenario if ``command`` is empty.
@@ -99,16 +101,16 @@ def run_enclosed(nodes: int, output: Output, command: Sequence[str]) -> int:
     if command and shutil.which(command[0], path=path) is None:
         raise ConfigError(f"command {command[0]!r} not found; the usage is: kvbus lab --run -- PROGRAM ARGUMENTS…")
     if command:
-        leave_interrupts()
+        ignore_interrupts()
     lifeline, held = os.pipe()
-    inside = run_module("kvbus.cli.faults.lab", str(lifeline), str(nodes), output.value, "--", *command)
+    inside = module_command("kvbus.cli.faults.lab", str(lifeline), str(nodes), output.value, "--", *command)
     environment = {**module_environment(), "PATH": path}
     with subprocess.Popen((*_ENTER, *inside), env=environment, pass_fds=[lifeline]) as process:
         os.close(lifeline)
         code = process.wait()
     os.close(held)
     if code < 0:
-        raise LabEnded(f"the lab was killed by {signal.Signals(-code).name}; it left nothing behind")
+        raise LabKilled(f"the lab was killed by {signal.Signals(-code).name}; it left nothing behind")
     return code
 
 
@@ -124,12 +126,12 @@ def check_enclosed(lifeline: int) -> None:
     os.close(lifeline)
 
 
-def leave_interrupts() -> None:
+def ignore_interrupts() -> None:
     """Ignore Ctrl-C in this process, and let the other foreground processes handle it.
 
     This uses a handler that does nothing, because a child process would inherit ``SIG_IGN``.
     """
-    signal.signal(signal.SIGINT, _leave_it)
+    signal.signal(signal.SIGINT, _ignore_signal)
 
 
 def check_machine() -> None:
@@ -173,12 +175,12 @@ def check_tools(path: str) -> None:
 
 def _check_kernel() -> None:
     """Test each kernel feature that the lab needs, in short-lived namespaces."""
-    for trial in _TRIALS:
+    for trial in _REQUIREMENTS:
         done = subprocess.run((*_ENTER, *trial.command), capture_output=True, text=True, check=False)
         if done.returncode:
             said = " ".join(done.stderr.split())
             raise ConfigError(f"kvbus lab needs {trial.needs}: {trial.fix} (`{trial.command[0]}` reported: {said})")
 
 
-def _leave_it(number: int, frame: FrameType | None) -> None:
+def _ignore_signal(number: int, frame: FrameType | None) -> None:
     """Ignore the signal."""

@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
 
@@ -50,11 +50,11 @@ class Network:
         self.folder = folder
         self.names = list(names)
 
-    def inside(self, name: str) -> list[str]:
+    def nsenter_prefix(self, name: str) -> list[str]:
         """Return the prefix that runs a command in the network namespace of the node ``name``."""
         return ["nsenter", f"--net={self._namespace(name)}"]
 
-    def cut(self, ways: Sequence[Way]) -> None:
+    def cut(self, ways: Sequence[LinkDirection]) -> None:
         """Drop all traffic in these directions, in addition to the directions that are already blocked."""
         pairs = ", ".join(f'"{sender}" . "{receiver}"' for sender, receiver in ways)
         self._nft(f"add element {_TABLE} cut {{ {pairs} }}")
@@ -95,7 +95,7 @@ class Network:
             f"link set {name} master {_BRIDGE} up",
         )
         _run(
-            [*self.inside(name), "ip", "-batch", "-"],
+            [*self.nsenter_prefix(name), "ip", "-batch", "-"],
             "link set lo up",
             f"addr add {address}/24 dev eth0",
             "link set eth0 up",
@@ -106,7 +106,7 @@ class Network:
 
     def _nft(self, text: str) -> None:
         # The caller may be in a node's namespace, but the rules are in the outer namespace.
-        _run([*self.inside(_OUTER), "nft", "-f", "-"], text)
+        _run([*self.nsenter_prefix(_OUTER), "nft", "-f", "-"], text)
 
 
 def new_network(count: int) -> Network:
@@ -114,7 +114,7 @@ def new_network(count: int) -> Network:
     return Network(_FOLDER, [f"n{number + 1}" for number in range(count)])
 
 
-def surrounding_network() -> Network:
+def current_network() -> Network:
     """Return the network of the lab that this process runs in.
 
     Raises:

@@ -10,15 +10,15 @@ from types import TracebackType
 from typing import Self, cast
 
 from kvbus.cli.faults.lab import probe
-from kvbus.cli.faults.lab.cluster import Stage
+from kvbus.cli.faults.lab.cluster import LabCluster
 from kvbus.cli.faults.lab.network import address_of
-from kvbus.cli.faults.lab.report import Outcome, Report, Seen, answer_text, check, verdict
+from kvbus.cli.faults.lab.report import Observation, Outcome, Report, answer_text, check, verdict
 from kvbus.client import Client, GetReply, PutReply
-from kvbus.core.faults.partition_spec import Way
+from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ClientError
 
 
-class Witness:
+class Observer:
     """Sends requests for two keys to the nodes of ``stage`` and records the results in ``report``.
 
     ``key`` is written and read. ``refused_key`` is used for writes that are rejected or have an unknown outcome. The
@@ -29,7 +29,7 @@ class Witness:
     the nodes' namespaces.
     """
 
-    def __init__(self, stage: Stage, report: Report, key: bytes, refused_key: bytes) -> None:
+    def __init__(self, stage: LabCluster, report: Report, key: bytes, refused_key: bytes) -> None:
         self._stage = stage
         self.key = key
         self._refused_key = refused_key
@@ -56,7 +56,7 @@ class Witness:
         """
         demand = "" if w is None else f" --w {w}"
         act = partial(self._clients[through].put, self.key, value, ctx=ctx, w=w)
-        return cast("PutReply", self._asked(f"put {value.decode()}{demand}", through, act, expected))
+        return cast("PutReply", self._run_request(f"put {value.decode()}{demand}", through, act, expected))
 
     def get(self, through: str, values: Sequence[bytes], expected: str, *, r: int | None = None) -> GetReply:
         """Read the key, and check the outcome and the values.
@@ -66,7 +66,7 @@ class Witness:
         """
         demand = "" if r is None else f" --r {r}"
         act = partial(self._clients[through].get, self.key, r=r)
-        found = cast("GetReply", self._asked(f"get{demand}", through, act, expected))
+        found = cast("GetReply", self._run_request(f"get{demand}", through, act, expected))
         wanted = b", ".join(values).decode()
         check(
             sorted(found.values) == list(values),
@@ -74,16 +74,16 @@ class Witness:
         )
         return found
 
-    def refused(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
+    def check_write_fails(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
         """Write with a strict quorum of ``w`` that this side cannot reach, and check that the write fails.
 
         Raises:
             LabFailed: The write did not fail with one of the ``expected`` error codes.
         """
         act = partial(self._clients[through].put, self._refused_key, b"X", w=w, deadline_ms=deadline_ms)
-        self._asked(f"put X --w {w}", through, act, *expected)
+        self._run_request(f"put X --w {w}", through, act, *expected)
 
-    def connects(self, source: str, target: str, expected: bool) -> None:
+    def check_tcp(self, source: str, target: str, expected: bool) -> None:
         """Check whether a TCP connection can be opened from the namespace of ``source`` to the node ``target``.
 
         Raises:
@@ -92,9 +92,11 @@ class Witness:
         host = address_of(self._stage.network.names.index(target))
         port = int(self._stage.node(target).client.rpartition(":")[2])
         act = partial(probe.connects, self._stage.network, source, host, port)
-        self._probed(f"TCP {source} → {target}", act, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s")
+        self._run_probe(
+            f"TCP {source} → {target}", act, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s"
+        )
 
-    def arrives(self, source: str, target: str, expected: bool) -> None:
+    def check_udp(self, source: str, target: str, expected: bool) -> None:
         """Check whether a UDP datagram from the namespace of ``source`` reaches the namespace of ``target``.
 
         Raises:
@@ -102,9 +104,11 @@ class Witness:
         """
         host = address_of(self._stage.network.names.index(target))
         act = partial(probe.arrives, self._stage.network, source, target, host)
-        self._probed(f"UDP {source} → {target}", act, expected, "arrives", "is lost")
+        self._run_probe(f"UDP {source} → {target}", act, expected, "arrives", "is lost")
 
-    def becomes(self, state: str, ways: Sequence[Way], limit_seconds: float) -> dict[Way, float]:
+    def wait_for_links(
+        self, state: str, ways: Sequence[LinkDirection], limit_seconds: float
+    ) -> dict[LinkDirection, float]:
         """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
 
         Raises:
@@ -115,7 +119,7 @@ class Witness:
         check(not late, f"{', '.join(late)} within {limit_seconds:.0f} s")
         return seen
 
-    def hears(self, name: str, other: str) -> None:
+    def check_link_not_down(self, name: str, other: str) -> None:
         """Check that the node ``name`` does not report its link to ``other`` as down.
 
         Raises:
@@ -123,22 +127,22 @@ class Witness:
         """
         check(self._stage.state((name, other)) != "down", f"the link from {name} to {other} should not be down")
 
-    def _asked(self, tried: str, through: str, act: Callable[[], Outcome], *expected: str) -> Outcome:
+    def _run_request(self, tried: str, through: str, act: Callable[[], Outcome], *expected: str) -> Outcome:
         begun = perf_counter()
         try:
             outcome = act()
         except ClientError as error:
             outcome = error
         answer, ms = answer_text(outcome), (perf_counter() - begun) * 1000
-        self._note(tried, through, answer, round(ms, 1))
+        self._record(tried, through, answer, round(ms, 1))
         claim = f"{tried} through {through} should return {' or '.join(expected)}, but returned {answer}"
         check(verdict(outcome) in expected, claim)
         return outcome
 
-    def _probed(self, tried: str, act: Callable[[], bool], expected: bool, yes: str, no: str) -> None:
+    def _run_probe(self, tried: str, act: Callable[[], bool], expected: bool, yes: str, no: str) -> None:
         arrived = act()
-        self._note(tried, "", yes if arrived else no, None)
+        self._record(tried, "", yes if arrived else no, None)
         check(arrived == expected, f"{tried}: expected '{yes if expected else no}'")
 
-    def _note(self, tried: str, through: str, answer: str, ms: float | None) -> None:
-        self.report.seen.append(Seen(network=self.network, tried=tried, through=through, answer=answer, ms=ms))
+    def _record(self, tried: str, through: str, answer: str, ms: float | None) -> None:
+        self.report.seen.append(Observation(network=self.network, tried=tried, through=through, answer=answer, ms=ms))

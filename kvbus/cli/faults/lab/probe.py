@@ -21,17 +21,17 @@ _SCRIPT = (sys.executable, "-I", "-S", __file__)
 
 def connects(network: Network, source: str, host: str, port: int) -> bool:
     """Return whether a TCP connection from the namespace ``source`` to ``host`` opens within a second."""
-    done = subprocess.run([*network.inside(source), *_SCRIPT, "connect", host, str(port)], check=False)
+    done = subprocess.run([*network.nsenter_prefix(source), *_SCRIPT, "connect", host, str(port)], check=False)
     return _arrived(done.returncode)
 
 
 def arrives(network: Network, source: str, receiver: str, host: str) -> bool:
     """Return whether a datagram from the namespace ``source`` reaches ``receiver``, whose address is ``host``."""
-    words = [*network.inside(receiver), *_SCRIPT, "receive", host, str(_DATAGRAM_PORT)]
+    words = [*network.nsenter_prefix(receiver), *_SCRIPT, "receive", host, str(_DATAGRAM_PORT)]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as waiting:
         assert waiting.stdout is not None
         waiting.stdout.readline()
-        subprocess.run([*network.inside(source), *_SCRIPT, "send", host, str(_DATAGRAM_PORT)], check=True)
+        subprocess.run([*network.nsenter_prefix(source), *_SCRIPT, "send", host, str(_DATAGRAM_PORT)], check=True)
         return _arrived(waiting.wait())
 
 

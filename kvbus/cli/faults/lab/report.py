@@ -34,7 +34,7 @@ def verdict(outcome: Outcome) -> str:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Seen:
+class Observation:
     """One request or probe and its result. ``ms`` is the request's latency, and None for a probe."""
 
     network: str
@@ -45,7 +45,7 @@ class Seen:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Measured:
+class Measurement:
     """A measured duration. ``name`` is its key in JSON, and ``what`` is its label in the table."""
 
     name: str
@@ -57,12 +57,12 @@ class Measured:
 class Report:
     """The observations and measurements of one run, in chronological order."""
 
-    seen: list[Seen] = field(default_factory=list[Seen])
-    measured: list[Measured] = field(default_factory=list[Measured])
+    seen: list[Observation] = field(default_factory=list[Observation])
+    measured: list[Measurement] = field(default_factory=list[Measurement])
 
     def measure(self, name: str, what: str, seconds: float) -> None:
         """Add a duration."""
-        self.measured.append(Measured(name=name, what=what, seconds=seconds))
+        self.measured.append(Measurement(name=name, what=what, seconds=seconds))
 
     def show(self, names: Sequence[str], output: Output) -> None:
         """Print the report as two tables or as one JSON object."""

@@ -11,11 +11,11 @@ from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, cast
 
-from kvbus.cli.connection import NOTHING_MOVES, NodeView, Progress, Target, connected, node_views
+from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress, Target, connected, node_views
 from kvbus.cli.options import ConnectOption, FolderOption
-from kvbus.cli.output import Output, console, failures_shown
-from kvbus.cli.status.survey import agreed
-from kvbus.cli.status.top.rates import Figures
+from kvbus.cli.output import Output, console, report_errors
+from kvbus.cli.status.survey import majority_view
+from kvbus.cli.status.top.rates import StatsWindow
 from kvbus.client.api.member_id import MemberId
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
@@ -26,27 +26,27 @@ if TYPE_CHECKING:
 
 _EVERY_SECONDS = 1.0
 _DEADLINE_MS = 1000
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 
 
 def top(folder: FolderOption = None, connect: ConnectOption = None) -> None:
     """Show live throughput, latency, node status and repairs. Press q to quit."""
-    with failures_shown(Output.TABLE):
+    with report_errors(Output.TABLE):
         with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-            watch = Watch(str(link.hello["cluster"]), link.members, link.key)
+            watch = Dashboard(str(link.hello["cluster"]), link.members, link.key)
         with suppress(KeyboardInterrupt):
             asyncio.run(watch.run())
 
 
-class Watch:
+class Dashboard:
     """The live view of a cluster. Each member is polled by its own task, so a slow node delays no other."""
 
     def __init__(self, cluster: str, nodes: Sequence[NodeView], key: str | Path | None) -> None:
         self._cluster = cluster
         self._key = key
         self._views: dict[str, Sequence[NodeView]] = {}
-        self._newest: tuple[int, Sequence[NodeView], Progress] = (0, nodes, NOTHING_MOVES)
-        self._figures: dict[str, Figures] = {}
+        self._newest: tuple[int, Sequence[NodeView], Progress] = (0, nodes, NO_REBALANCING)
+        self._figures: dict[str, StatsWindow] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -56,20 +56,20 @@ class Watch:
         from rich.text import Text
 
         screen = console()
-        self._follow()
+        self._update_pollers()
         try:
             while not all(figures.is_known for figures in self._figures.values()):
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
             if not screen.is_terminal:
                 # Computing a rate requires two samples.
-                await asyncio.sleep(_EVERY_SECONDS + _LOOK_SECONDS)
-                self._follow()
-                screen.print(self._picture())
+                await asyncio.sleep(_EVERY_SECONDS + _POLL_SECONDS)
+                self._update_pollers()
+                screen.print(self._render())
                 return
             with _q_pressed() as ended, Live(console=screen, screen=True, auto_refresh=False) as live:
                 while not ended.is_set():
-                    self._follow()
-                    live.update(Group(self._picture(), Text("\nPress q to quit", "dim")), refresh=True)
+                    self._update_pollers()
+                    live.update(Group(self._render(), Text("\nPress q to quit", "dim")), refresh=True)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(ended.wait(), _EVERY_SECONDS)
         finally:
@@ -80,14 +80,14 @@ class Watch:
     @property
     def _nodes(self) -> Sequence[NodeView]:
         """The members, with the status that most nodes report."""
-        return agreed(self._newest[1], self._views.values())
+        return majority_view(self._newest[1], self._views.values())
 
-    def _picture(self) -> RenderableType:
+    def _render(self) -> RenderableType:
         from kvbus.cli.status.top.screen import frame
 
         return frame(self._cluster, self._nodes, self._figures, self._views, self._newest[2])
 
-    def _follow(self) -> None:
+    def _update_pollers(self) -> None:
         """Start polling the members that have joined, and stop polling those that have left."""
         names = {node.name for node in self._nodes}
         for name in self._tasks.keys() - names:
@@ -96,11 +96,11 @@ class Watch:
             self._views.pop(name, None)
         for node in self._nodes:
             if node.name not in self._tasks:
-                self._figures[node.name] = Figures()
+                self._figures[node.name] = StatsWindow()
                 target = Target(node.client, MemberId(self._cluster, node.name, node.node_id), self._key)
-                self._tasks[node.name] = asyncio.create_task(self._ask(target))
+                self._tasks[node.name] = asyncio.create_task(self._poll(target))
 
-    async def _ask(self, target: Target) -> None:
+    async def _poll(self, target: Target) -> None:
         """Poll one node for its statistics and its view of the members until the task is cancelled."""
         from kvbus.errors import ClientError
 
@@ -109,7 +109,7 @@ class Watch:
         async with _client(target) as client:
             while True:
                 try:
-                    figures.tell(monotonic(), cast("Mapping[str, int]", await client.stats()))
+                    figures.add_sample(monotonic(), cast("Mapping[str, int]", await client.stats()))
                     topology = await client.topology()
                     view = [node for node in node_views(topology, target.address) if not node.is_gone]
                     self._views[name] = view
@@ -117,7 +117,7 @@ class Watch:
                     if epoch >= self._newest[0]:
                         self._newest = epoch, view, Progress.of(topology)
                 except ClientError:
-                    figures.miss()
+                    figures.mark_unreachable()
                     self._views.pop(name, None)
                 await asyncio.sleep(_EVERY_SECONDS)
 

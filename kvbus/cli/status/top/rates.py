@@ -12,7 +12,7 @@ _RATE_SECONDS = 3.0
 _WITHIN = re.compile(r"answered_within_(\d+)us")
 
 
-class Figures:
+class StatsWindow:
     """The recent statistics of one node. ``is_known`` is true after the first poll has succeeded or failed."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Figures:
         """The latest sample, which is empty while the node does not respond."""
         return self._samples[-1][1] if self._samples else {}
 
-    def tell(self, now: float, stats: Mapping[str, int]) -> None:
+    def add_sample(self, now: float, stats: Mapping[str, int]) -> None:
         """Add a sample. ``now`` is a monotonic time in seconds."""
         self.is_known = True
         if stats.get("answered_total", 0) < self.stats.get("answered_total", 0):
@@ -34,16 +34,16 @@ class Figures:
         while self._samples[0][0] < now - WINDOW_SECONDS:
             self._samples.popleft()
 
-    def miss(self) -> None:
+    def mark_unreachable(self) -> None:
         """Record that the node did not respond."""
         self.is_known = True
         self._samples.clear()
 
-    def had(self, name: str) -> bool:
+    def was_nonzero(self, name: str) -> bool:
         """Return whether the statistic ``name`` is non-zero in any sample of the window."""
         return any(stats.get(name) for _, stats in self._samples)
 
-    def grown(self, name: str, seconds: float = WINDOW_SECONDS) -> int:
+    def increase(self, name: str, seconds: float = WINDOW_SECONDS) -> int:
         """Return the increase of a counter during the last ``seconds``."""
         return self.stats.get(name, 0) - self._before(seconds)[1].get(name, 0)
 
@@ -52,17 +52,17 @@ class Figures:
         begun, before = self._before(_RATE_SECONDS)
         if name not in before or begun == self._samples[-1][0]:
             return None
-        return self.grown(name, _RATE_SECONDS) / (self._samples[-1][0] - begun)
+        return self.increase(name, _RATE_SECONDS) / (self._samples[-1][0] - begun)
 
     def latency_ms(self, share: float) -> float | None:
         """Estimate the recent latency quantile ``share`` in milliseconds, with the method that Prometheus uses."""
-        rank = share * self.grown("answered_total", _RATE_SECONDS)
+        rank = share * self.increase("answered_total", _RATE_SECONDS)
         if not rank:
             return None
         bounds = sorted(int(found[1]) for found in map(_WITHIN.fullmatch, self.stats) if found)
         lower, below = 0, 0
         for bound in bounds:
-            count = self.grown(f"answered_within_{bound}us", _RATE_SECONDS)
+            count = self.increase(f"answered_within_{bound}us", _RATE_SECONDS)
             if count >= rank:
                 return (lower + (bound - lower) * (rank - below) / (count - below)) / 1000
             lower, below = bound, count

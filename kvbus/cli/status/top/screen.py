@@ -9,11 +9,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from kvbus.autoscale.view import disk_share
-from kvbus.cli.connection import NOTHING_MOVES, NodeView, Progress
+from kvbus.autoscale.view import disk_utilisation
+from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
 from kvbus.cli.status.findings import absence, names
 from kvbus.cli.status.survey import lost_links
-from kvbus.cli.status.top.rates import WINDOW_SECONDS, Figures
+from kvbus.cli.status.top.rates import WINDOW_SECONDS, StatsWindow
 
 _SENT = "ap_repaired_keys_total"
 _BAD, _BUSY, _GOOD = "bold red", "yellow", "green"
@@ -23,9 +23,9 @@ _FULL = 0.7
 def frame(
     cluster: str,
     nodes: Sequence[NodeView],
-    figures: Mapping[str, Figures],
+    figures: Mapping[str, StatsWindow],
     views: Mapping[str, Sequence[NodeView]] | None = None,
-    progress: Progress = NOTHING_MOVES,
+    progress: Progress = NO_REBALANCING,
 ) -> RenderableType:
     """Render one frame.
 
@@ -49,7 +49,7 @@ def frame(
             Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(told, node.is_witness)
         )
     # The notes come first, so that a short terminal does not hide them.
-    notes = [*_cut_links(nodes, views or {}), *_notes(nodes, figures)]
+    notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, figures)]
     if said := progress.text(
         [node.name for node in nodes if node.is_leaving], [each.stats for each in figures.values()]
     ):
@@ -57,7 +57,7 @@ def frame(
     return Group(head, "", *notes, *([""] if notes else []), table)
 
 
-def _state(node: NodeView, told: Figures) -> tuple[str, str]:
+def _state(node: NodeView, told: StatsWindow) -> tuple[str, str]:
     if node.status == "down":
         return node.status, _BAD
     if not told.stats:
@@ -67,7 +67,7 @@ def _state(node: NodeView, told: Figures) -> tuple[str, str]:
     return ("rebuilding", _BUSY) if told.stats.get("ap_filling") else (node.status, _GOOD)
 
 
-def _cells(told: Figures, is_witness: bool) -> list[str]:
+def _cells(told: StatsWindow, is_witness: bool) -> list[str]:
     stats = told.stats
     return [
         _number(told.per_second("answered_total")),
@@ -80,13 +80,13 @@ def _cells(told: Figures, is_witness: bool) -> list[str]:
     ]
 
 
-def _cut_links(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> list[RenderableType]:
+def _lost_link_notes(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> list[RenderableType]:
     """Describe the lost links between nodes that are up. Other nodes are already reported as unavailable."""
     lost = lost_links({node.name: views[node.name] for node in nodes if node.status == "up" and node.name in views})
     return [Text(f"{name} has no link to {names(others)}.", _BUSY) for name, others in lost.items()]
 
 
-def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[RenderableType]:
+def _notes(nodes: Sequence[NodeView], figures: Mapping[str, StatsWindow]) -> list[RenderableType]:
     """Describe unavailable nodes, high disk usage, pending hints and repairs."""
     notes: list[RenderableType] = []
     repaired: list[str] = []
@@ -94,7 +94,7 @@ def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[Re
         mine, hints = figures[node.name], f"ap_pending_hints_for_{node.name}"
         if said := absence(node, bool(mine.stats)):
             notes.append(Text(f"{said}.", _BAD))
-        if (disk := disk_share(mine.stats)) >= _FULL:
+        if (disk := disk_utilisation(mine.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
         keepers = {name: count for name, told in figures.items() if (count := told.stats.get(hints, 0))}
         if keepers:
@@ -102,9 +102,9 @@ def _notes(nodes: Sequence[NodeView], figures: Mapping[str, Figures]) -> list[Re
             notes.append(Text(f"{waiting}; {names(list(keepers))} will send them when it is back.", _BUSY))
         if mine.stats.get("ap_filling"):
             notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
-        if mine.had("ap_filling") or (mine.stats and any(told.had(hints) for told in figures.values())):
+        if mine.was_nonzero("ap_filling") or (mine.stats and any(told.was_nonzero(hints) for told in figures.values())):
             repaired.append(node.name)
-    sent = {name: count for name, told in figures.items() if [name] != repaired and (count := told.grown(_SENT))}
+    sent = {name: count for name, told in figures.items() if [name] != repaired and (count := told.increase(_SENT))}
     if sent:
         whom = f"Repairing {names(repaired)}" if repaired else "Repairing"
         records = f"{sum(sent.values()):,} missing records in the last {WINDOW_SECONDS:.0f} s"

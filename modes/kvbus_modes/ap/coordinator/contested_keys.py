@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-MOST_KEYS = 1 << 16
+MAX_KEYS = 1 << 16
 
 
 class ContestedKeys:
@@ -20,11 +20,11 @@ class ContestedKeys:
 
     def add(self, keys: Iterable[bytes]) -> None:
         """Mark ``keys`` as contested. A full set is cleared first, which only makes writes to its keys wait less."""
-        if len(self._keys) >= MOST_KEYS:
+        if len(self._keys) >= MAX_KEYS:
             self._keys.clear()
         self._keys.update(dict.fromkeys(keys))
 
-    def has_one_of(self, keys: Iterable[bytes]) -> bool:
+    def contains_any(self, keys: Iterable[bytes]) -> bool:
         """Return whether any of ``keys`` is contested."""
         return bool(self._keys) and not self._keys.keys().isdisjoint(keys)
 

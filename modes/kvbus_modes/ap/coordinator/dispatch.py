@@ -20,12 +20,12 @@ from kvbus.wire.client_requests import Intake, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.coordinator.explain import Explainer
-from kvbus_modes.ap.coordinator.forwarding import Forwarding, portions
-from kvbus_modes.ap.coordinator.reads import Reads
-from kvbus_modes.ap.coordinator.replies import TOKEN, Answers, overloaded
-from kvbus_modes.ap.coordinator.scans import Scans
-from kvbus_modes.ap.coordinator.sloppy_quorum import Fallbacks
-from kvbus_modes.ap.coordinator.writes import Writes
+from kvbus_modes.ap.coordinator.forwarding import Forwarder, split_requests
+from kvbus_modes.ap.coordinator.reads import ReadCoordinator
+from kvbus_modes.ap.coordinator.replies import TOKEN, Replies, overloaded
+from kvbus_modes.ap.coordinator.scans import ScanCoordinator
+from kvbus_modes.ap.coordinator.sloppy_quorum import FallbackSelector
+from kvbus_modes.ap.coordinator.writes import WriteCoordinator
 from kvbus_modes.ap.replica.corrupt_records import Repairs
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.ownership import Ownership
@@ -42,7 +42,7 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
 }
 
 
-class Coordination:
+class Coordinator:
     """The coordinator role of a node, which handles writes, reads, scans, forwarding and the replies to clients."""
 
     def __init__(
@@ -65,15 +65,15 @@ class Coordination:
         self._keyspaces = keyspaces
         self._ownership, self._new_batch = ownership, new_batch
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
-        self._fallbacks = Fallbacks(links, topology)
+        self._fallbacks = FallbackSelector(links, topology)
         self._intake = Intake(dict.fromkeys(keyspaces, ServedKeyspace("ap", TOKEN, OPERATIONS)), context.limits)
-        self.answers = Answers(links, topology, context.limits.reply_bytes, context.metrics)
-        self.writes = Writes(
+        self.answers = Replies(links, topology, context.limits.reply_bytes, context.metrics)
+        self.writes = WriteCoordinator(
             replica=replica,
             repairs=repairs,
             hints=hints,
             relays=relays,
-            hand_over=self._hand_over,
+            hand_over=self._forward_corrupt,
             lease=lease,
             links=links,
             answers=self.answers,
@@ -83,7 +83,7 @@ class Coordination:
             sibling_cap=context.limits.siblings,
             new_batch=new_batch,
         )
-        self.reads = Reads(
+        self.reads = ReadCoordinator(
             replica=replica,
             repairs=repairs,
             links=links,
@@ -94,7 +94,7 @@ class Coordination:
             explain=Explainer(context.me, topology, self.answers.guarantee).explain,
             new_batch=new_batch,
         )
-        self.scans = Scans(
+        self.scans = ScanCoordinator(
             replica=replica,
             links=links,
             answers=self.answers,
@@ -104,7 +104,7 @@ class Coordination:
             reply_bytes=context.limits.reply_bytes,
             new_batch=new_batch,
         )
-        self.forwarding = Forwarding(links=links, answers=self.answers, alarm=alarm, topology=topology)
+        self.forwarding = Forwarder(links=links, answers=self.answers, alarm=alarm, topology=topology)
 
     def open(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
@@ -137,7 +137,7 @@ class Coordination:
         self.scans.sweep(now, wall_ms, out)
         self.forwarding.sweep(now, out)
 
-    def _resolve(self, kind: str, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
+    def _resolve_quorum(self, kind: str, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
         reading = kind in ("get", "scan")
         return requirement(
             asked=options.r if reading else options.w,
@@ -163,12 +163,12 @@ class Coordination:
         alive, responsive = links.reachable() if columns.kind == "get" else links.writable(), links.responsive(now)
         for located in self._locators[columns.keyspace].locate(columns):
             try:
-                required = self._resolve(columns.kind, columns.options, keyspace, located.replicas)
+                required = self._resolve_quorum(columns.kind, columns.options, keyspace, located.replicas)
             except ClientError as error:
                 self.answers.fail(located.columns, error, 0.0, out)
                 continue
             if not required.demanded and not required.met_by(responsive):
-                located = self._fallbacks.join(located, required, columns.kind == "get", now)
+                located = self._fallbacks.add_fallbacks(located, required, columns.kind == "get", now)
             refusal = required.refusal(located.replicas.mask & alive)
             if refusal is not None:
                 self.answers.fail(located.columns, refusal, 0.0, out)
@@ -195,7 +195,7 @@ class Coordination:
             columns = columns.select(range(room))
         return columns
 
-    def _hand_over(self, located: Located, now: float, out: Effects) -> None:
+    def _forward_corrupt(self, located: Located, now: float, out: Effects) -> None:
         """Forward writes to another replica, because the local records are corrupt and their repair has failed."""
         others = located.replicas.without(self._me)
         missing = self._topology.names(others.mask & ~self._links.responsive(now))
@@ -217,7 +217,7 @@ class Coordination:
             self.answers.fail(columns.select(theirs), refusal, 0.0, out)
             columns = columns.select(ours)
         coordinator = self.forwarding.coordinator(located.replicas, now)
-        for part in portions(columns, self._limits):
+        for part in split_requests(columns, self._limits):
             self.forwarding.start(self._new_batch(), coordinator, part, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
@@ -226,7 +226,7 @@ class Coordination:
         columns.calls, columns.slots, columns.keys = [scan.call], [0], [b""]
         if self._admit(columns, now, out) is None:
             return
-        resolve = partial(self._resolve, "scan", scan.options, keyspace)
+        resolve = partial(self._resolve_quorum, "scan", scan.options, keyspace)
         try:
             self.scans.start(scan, columns, keyspace, resolve, now)
         except ClientError as error:
@@ -239,6 +239,6 @@ class Coordination:
         """
         forwarded = Tick(tick.now, tick.wall_ms)
         self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
-        for call in self._intake.hand_over(forwarded):
+        for call in self._intake.drain_into(forwarded):
             self.answers.finish(call, out)
         tick.requests = [*tick.requests, *forwarded.requests]

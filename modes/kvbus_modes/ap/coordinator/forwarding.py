@@ -21,8 +21,8 @@ from kvbus.errors import NoQuorum, PeerProtocolError, RequestTimeout, error_from
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import LOOK_SECONDS, Alarm, on_grid
-from kvbus_modes.ap.coordinator.replies import TOKEN, Answers
+from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
+from kvbus_modes.ap.coordinator.replies import TOKEN, Replies
 from kvbus_modes.ap.frames import FORWARD
 
 _HEAD_BYTES = 512
@@ -42,10 +42,10 @@ class ForwardedBatch:
     deadline: float
 
 
-class Forwarding:
+class Forwarder:
     """The forwarded batches that are in flight."""
 
-    def __init__(self, *, links: Links, answers: Answers, alarm: Alarm, topology: Topology) -> None:
+    def __init__(self, *, links: Links, answers: Replies, alarm: Alarm, topology: Topology) -> None:
         self._links = links
         self._alarm = alarm
         self._answers = answers
@@ -68,9 +68,9 @@ class Forwarding:
             self._answers.fail(columns, error, 0.0, out)
             return
         seconds = columns.options.deadline_ms * (_DEADLINE_SHARE / 1000)
-        deadline = on_grid(now + seconds, min(seconds * _STEP_SHARE, LOOK_SECONDS))
+        deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, SWEEP_SECONDS))
         self.open[batch_id] = ForwardedBatch(peer, columns, now, deadline)
-        self._alarm.by(deadline)
+        self._alarm.wake_by(deadline)
         head = pack_head(FORWARD, space=0, batch=batch_id, epoch=self._topology.epoch)
         out.send_peer(peer, head + _request_body(batch_id, columns))
         self._links.sent(peer, now)
@@ -89,7 +89,7 @@ class Forwarding:
         except CborError as error:
             raise PeerProtocolError(f"FORWARD_ANSWER: {error}") from error
         columns = batch.columns
-        if not _answers(reply, len(columns.calls)):
+        if not _is_valid_reply(reply, len(columns.calls)):
             raise PeerProtocolError(f"FORWARD_ANSWER does not answer {len(columns.calls)} operations")
         del self.open[batch_id]
         self._links.settled(node)
@@ -103,24 +103,24 @@ class Forwarding:
         """Fail the batches that were forwarded to ``nodes``."""
         for batch_id, batch in list(self.open.items()):
             if batch.peer in nodes:
-                self._give_up(batch_id, batch, "the coordinator's link was lost", now, out)
+                self._time_out(batch_id, batch, "the coordinator's link was lost", now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
         """Fail the batches whose deadline has passed."""
         for batch_id, batch in list(self.open.items()):
             if now >= batch.deadline:
                 self._links.forgiven(batch.peer)
-                self._give_up(batch_id, batch, "the deadline passed", now, out)
+                self._time_out(batch_id, batch, "the deadline passed", now, out)
             else:
-                self._alarm.by(batch.deadline)
+                self._alarm.wake_by(batch.deadline)
 
-    def _give_up(self, batch_id: BatchId, batch: ForwardedBatch, cause: str, now: float, out: Effects) -> None:
+    def _time_out(self, batch_id: BatchId, batch: ForwardedBatch, cause: str, now: float, out: Effects) -> None:
         del self.open[batch_id]
         error = RequestTimeout(f"{cause}; the write may still be applied", details={"cause": cause})
         self._answers.fail(batch.columns, error, now - batch.started, out)
 
 
-def portions(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
+def split_requests(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
     """Split the operations of one tick into requests that stay within the limits on size and key count."""
     chosen: list[int] = []
     room = limits.request_bytes - _HEAD_BYTES
@@ -135,7 +135,7 @@ def portions(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns
         yield columns.select(chosen)
 
 
-def _answers(reply: Mapping[str, object], count: int) -> bool:
+def _is_valid_reply(reply: Mapping[str, object], count: int) -> bool:
     """Return whether a coordinator's reply has the structure that :meth:`Replies.relay` expects."""
     if reply.get("ok") is not True:
         return isinstance(reply.get("error"), dict)

@@ -6,20 +6,20 @@ from kvbus.core.locator import Located
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
-from kvbus_modes.ap.coordinator.replies import Answers
+from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.coordinator.write_batch import Versions
-from kvbus_modes.ap.coordinator.write_columns import first_of_each
+from kvbus_modes.ap.coordinator.write_columns import first_context_per_key
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.overwrites import overwrite
 from kvbus_modes.ap.versions.record import ONE_SIBLING
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, live_count
 
 
-class NewVersions:
+class VersionFactory:
     """Assigns a dot, a causal context and a timestamp to each write."""
 
     def __init__(
-        self, *, replica: Replica, lease: EpochLease, answers: Answers, metrics: Metrics, sibling_cap: int
+        self, *, replica: Replica, lease: EpochLease, answers: Replies, metrics: Metrics, sibling_cap: int
     ) -> None:
         self._replica = replica
         self._lease = lease
@@ -39,7 +39,7 @@ class NewVersions:
         fresh: dict[bytes, bytes] | None = None
         contexts = columns.contexts
         if len(set(keys)) != len(keys):
-            fresh, contexts = {}, first_of_each(keys, contexts)
+            fresh, contexts = {}, first_context_per_key(keys, contexts)
         records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._lease)
         refused: dict[int, None] = {}
         siblings = self._metrics.siblings

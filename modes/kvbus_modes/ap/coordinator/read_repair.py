@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from kvbus.core.types import NodeIndex
-from kvbus_modes.ap.frames import DAMAGED
+from kvbus_modes.ap.frames import UNREADABLE
 from kvbus_modes.ap.versions.siblings import merge
 
 Records = Sequence[bytes | None]
 
 
-def joined_records(a: bytes | None, b: bytes | None) -> bytes | None:
+def merge_optional(a: bytes | None, b: bytes | None) -> bytes | None:
     """Merge two replicas' records for a key. None stands for an absent record."""
     if a is None or b is None:
         return b if a is None else a
@@ -30,7 +30,7 @@ def stale_answers(
             older = {
                 key: record
                 for key, record, answer in zip(keys, merged, column, strict=False)
-                if record is not None and record != answer and answer != DAMAGED
+                if record is not None and record != answer and answer != UNREADABLE
             }
             if older:
                 yield node, list(older), list(older.values())

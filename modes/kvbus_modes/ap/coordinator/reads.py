@@ -25,25 +25,25 @@ from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly, RequestTimeout, TooLarge, TooManySiblings
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import LOOK_SECONDS, Alarm, on_grid
-from kvbus_modes.ap.batch import DAMAGED_THERE, MOVING, Batch, Verdict
-from kvbus_modes.ap.coordinator.read_repair import joined_records, stale_answers
-from kvbus_modes.ap.coordinator.replies import MODE, Answers, note_lives
-from kvbus_modes.ap.coordinator.sloppy_quorum import knows_absence, no_copy
+from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
+from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch, QuorumState
+from kvbus_modes.ap.coordinator.read_repair import merge_optional, stale_answers
+from kvbus_modes.ap.coordinator.replies import MODE, Replies, note_ttls
+from kvbus_modes.ap.coordinator.sloppy_quorum import includes_owner, no_owner_error
 from kvbus_modes.ap.frames import (
-    DAMAGED,
     EXPLAIN,
     NO_DIGEST,
     READ,
     READ_ANSWER_BYTES,
+    UNREADABLE,
     WRITE,
-    that_fit,
+    fitting_prefix,
     write_payload,
 )
 from kvbus_modes.ap.replica.corrupt_records import Repairs
-from kvbus_modes.ap.replica.ownership import Ownership, without
+from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.siblings import read_column
 
 Records = list[bytes | None]
@@ -77,31 +77,31 @@ class ReadBatch(Batch):
         columns = list(self.answers.values())
         if len(columns) == 1:
             # The response may come from the local replica, where the frame size limit has not been applied.
-            return that_fit(columns[0])
+            return fitting_prefix(columns[0])
         joined = columns[0]
         for column in columns[1:]:
             if column is not joined and column != joined:
-                joined = [joined_records(a, b) for a, b in zip(joined, column, strict=False)]
+                joined = [merge_optional(a, b) for a, b in zip(joined, column, strict=False)]
         return joined
 
-    def take_records(self, node: NodeIndex, records: Records) -> bool:
+    def add_response(self, node: NodeIndex, records: Records) -> bool:
         """Record the response of ``node``. Return False if it is not a valid response to the request."""
         for column in self.answers.values():
             if column == records:
                 self.answers[node] = column
                 return True
-        if not 0 < len(records) <= len(self.keys) or not all_sound(records):
+        if not 0 < len(records) <= len(self.keys) or not all_valid(records):
             return False
         self.answers[node] = records
         return True
 
-    def is_damage(self, records: Records) -> bool:
+    def reports_unreadable(self, records: Records) -> bool:
         """Return whether a response that was not accepted is well-formed apart from marking records as unreadable."""
-        return DAMAGED in records and len(records) <= len(self.keys) and all_sound(filter(None, records))
+        return UNREADABLE in records and len(records) <= len(self.keys) and all_valid(filter(None, records))
 
-    def meet_damage(self, node: NodeIndex, damage: str) -> None:
+    def mark_unreadable(self, node: NodeIndex, damage: str) -> None:
         """Count ``node`` as lost, because it cannot read the records."""
-        self.take_loss(node)
+        self.mark_lost(node)
         self.damaged |= 1 << node
         self.damage = damage
 
@@ -114,7 +114,7 @@ class ReadBatch(Batch):
 Explain = Callable[["ReadBatch", Keyspace, Records, int], dict[str, object]]
 
 
-class Reads:
+class ReadCoordinator:
     """All read batches that this node coordinates."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Reads:
         replica: Replica,
         repairs: Repairs,
         links: Links,
-        answers: Answers,
+        answers: Replies,
         alarm: Alarm,
         metrics: Metrics,
         ownership: Ownership,
@@ -155,12 +155,14 @@ class Reads:
         out: Effects,
     ) -> None:
         """Query the local replica and as many others as the quorum needs."""
-        self._ask(ReadBatch(self._new_batch(), located, requirement, now, keyspace=keyspace), now, wall_ms, out)
+        self._query_replicas(
+            ReadBatch(self._new_batch(), located, requirement, now, keyspace=keyspace), now, wall_ms, out
+        )
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
         """Start the batches that were split off from earlier reads. Batches split off now wait for the next tick."""
         for _ in range(len(self.unasked)):
-            self._ask(self.unasked.popleft(), now, wall_ms, out)
+            self._query_replicas(self.unasked.popleft(), now, wall_ms, out)
         if self.unasked:
             out.wake(now)
 
@@ -183,16 +185,16 @@ class Reads:
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        is_sound = batch.replied or batch.take_records(node, records)
+        is_sound = batch.replied or batch.add_response(node, records)
         if is_sound:
             self._links.observe(node, now - batch.asked_at[node])
-            batch.take_answer(node)
-        elif batch.is_damage(records):
+            batch.mark_answered(node)
+        elif batch.reports_unreadable(records):
             is_sound = True
-            self._meet_damage(batch, node, records, MOVING if is_moving else DAMAGED_THERE)
+            self._handle_unreadable(batch, node, records, MOVING if is_moving else PEER_UNREADABLE)
         else:
-            batch.take_loss(node)
-        self._judge(batch, now, wall_ms, out)
+            batch.mark_lost(node)
+        self._check_quorum(batch, now, wall_ms, out)
         if not is_sound:
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
 
@@ -209,7 +211,7 @@ class Reads:
                 if batch.lost >> node & 1 and not batch.replied:
                     batch.lost &= ~(1 << node)
                     batch.spare.insert(0, node)
-                    self._alarm.by(batch.hedge_at)
+                    self._alarm.wake_by(batch.hedge_at)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
         """Query one more replica in each batch for each of ``nodes`` that the batch was waiting for."""
@@ -218,48 +220,48 @@ class Reads:
                 if node in batch.spare:
                     batch.spare.remove(node)
                     batch.lost |= 1 << node
-            losses = batch.take_losses(nodes)
+            losses = batch.mark_all_lost(nodes)
             for _ in range(losses):
                 if batch.spare and not batch.replied:
-                    self._ask_next(batch, now, wall_ms, out)
+                    self._query_next(batch, now, wall_ms, out)
             if losses:
-                self._judge(batch, now, wall_ms, out)
+                self._check_quorum(batch, now, wall_ms, out)
 
     def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
         """Send hedged requests where a replica is slow, and time out the batches whose deadline has passed."""
         for batch in list(self.open.values()):
             if now >= batch.deadline:
                 if not batch.replied:
-                    self._give_up(batch, "the deadline passed", now, wall_ms, out)
+                    self._quorum_missed(batch, "the deadline passed", now, wall_ms, out)
                 batch.release(self._links)
                 self.open.pop(batch.id, None)
                 continue
             if now >= batch.hedge_at and batch.spare and not batch.replied:
-                self._ask_next(batch, now, wall_ms, out)
-            self._judge(batch, now, wall_ms, out)
-            self._alarm.by(batch.deadline)
+                self._query_next(batch, now, wall_ms, out)
+            self._check_quorum(batch, now, wall_ms, out)
+            self._alarm.wake_by(batch.deadline)
             if batch.spare and not batch.replied:
-                self._alarm.by(batch.hedge_at)
+                self._alarm.wake_by(batch.hedge_at)
         if self.unasked:
             out.wake(now)
 
-    def _ask(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _query_replicas(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         self._turn += 1
         batch.spare = self._links.candidates(batch.replicas, self._turn, now)
         batch.lost = batch.replicas.mask & ~self._links.reachable()
         self.open[batch.id] = batch
-        self._alarm.by(batch.deadline)
+        self._alarm.wake_by(batch.deadline)
         while batch.spare and not batch.requirement.met_by(batch.awaited | batch.answered):
-            self._ask_next(batch, now, wall_ms, out)
-        self._judge(batch, now, wall_ms, out)
+            self._query_next(batch, now, wall_ms, out)
+        self._check_quorum(batch, now, wall_ms, out)
 
-    def _ask_next(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _query_next(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         node = batch.spare.pop()
         batch.awaited |= 1 << node
         batch.asked_at[node] = now
-        batch.hedge_at = on_grid(now + self._links.hedge_after(node), LOOK_SECONDS)
+        batch.hedge_at = round_up_to(now + self._links.hedge_after(node), SWEEP_SECONDS)
         if batch.spare:
-            self._alarm.by(batch.hedge_at)
+            self._alarm.wake_by(batch.hedge_at)
         if node != self._me:
             flags = EXPLAIN if batch.columns.options.explain else 0
             head = pack_head(READ, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
@@ -273,58 +275,58 @@ class Reads:
         if damage:
             self._repairs.after_read(batch.keys, records)
         if refused := self._ownership.refused(batch.keys, batch.replicas.epoch):
-            records, damage = without(records, refused), damage or MOVING
+            records, damage = mark_unreadable(records, refused), damage or MOVING
         if damage:
-            self._meet_damage(batch, node, records, damage)
+            self._handle_unreadable(batch, node, records, damage)
             return
         unsynced = self._replica.unsynced()
         if unsynced is None:
-            batch.take_answer(node)
+            batch.mark_answered(node)
             batch.answers[node] = records
         else:
-            self._replica.when_durable(unsynced, partial(self._read_here, batch, records, wall_ms))
+            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, records, wall_ms))
 
-    def _read_here(
+    def _on_local_durable(
         self, batch: ReadBatch, records: Records, wall_ms: int, durable: bool, now: float, out: Effects
     ) -> None:
         if durable:
-            if batch.take_answer(self._me):
+            if batch.mark_answered(self._me):
                 batch.answers[self._me] = records
         else:
-            batch.take_loss(self._me)
-        self._judge(batch, now, wall_ms, out)
+            batch.mark_lost(self._me)
+        self._check_quorum(batch, now, wall_ms, out)
 
-    def _judge(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _check_quorum(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         if not batch.replied:
-            verdict = batch.verdict(self._links.responsive(now))
-            if verdict is Verdict.MET:
-                self._settle(batch, now, wall_ms, out)
-            elif verdict is Verdict.SHORT:
+            verdict = batch.quorum_state(self._links.responsive(now))
+            if verdict is QuorumState.MET:
+                self._complete(batch, now, wall_ms, out)
+            elif verdict is QuorumState.SHORT:
                 if batch.spare:
-                    self._ask_next(batch, now, wall_ms, out)
-                    self._judge(batch, now, wall_ms, out)
+                    self._query_next(batch, now, wall_ms, out)
+                    self._check_quorum(batch, now, wall_ms, out)
                     return
-                self._give_up(batch, "too few replicas answered", now, wall_ms, out)
+                self._quorum_missed(batch, "too few replicas answered", now, wall_ms, out)
         if batch.replied:
             if batch.awaited:
                 batch.retire(now)
-                self._alarm.by(batch.deadline)
+                self._alarm.wake_by(batch.deadline)
             else:
                 self.open.pop(batch.id, None)
 
-    def _give_up(self, batch: ReadBatch, cause: str, now: float, wall_ms: int, out: Effects) -> None:
+    def _quorum_missed(self, batch: ReadBatch, cause: str, now: float, wall_ms: int, out: Effects) -> None:
         if batch.answered and not batch.requirement.demanded:
-            self._settle(batch, now, wall_ms, out)
+            self._complete(batch, now, wall_ms, out)
             return
         batch.replied = True
         acks = batch.answered.bit_count()
         if batch.damage:
-            self._answers.fail(batch.columns, batch.too_few_copies(), now - batch.started, out)
+            self._answers.fail(batch.columns, batch.too_few_replicas_error(), now - batch.started, out)
             return
         error = RequestTimeout(f"{cause}: {acks} of {batch.requirement.needed}", details={"cause": cause, "acks": acks})
         self._answers.fail(batch.columns, error, now - batch.started, out)
 
-    def _settle(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _complete(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         batch.replied = True
         try:
             records = batch.merged()
@@ -336,16 +338,16 @@ class Reads:
         if len(records) < len(batch.keys):
             # A response that is far from full stopped before a large record, which is then read separately.
             is_full = 2 * sum(map(len, filter(None, records))) >= READ_ANSWER_BYTES
-            self._part_with_rest(batch, len(records), is_full, now, out)
-        if batch.replicas.fallbacks and not knows_absence(batch.replicas, batch.answered) and None in records:
-            records = self._part_with_unknown(batch, records, now, out)
+            self._split_unread(batch, len(records), is_full, now, out)
+        if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:
+            records = self._fail_unknown_keys(batch, records, now, out)
         if batch.columns.options.explain and records:
             explained = self._explain(batch, batch.keyspace, records, wall_ms)
             for call in batch.columns.calls:
                 call.explain = explained
         newest = batch.keyspace.conflicts == "newest"
         if batch.columns.options.with_ttl:
-            note_lives(batch.columns, records, wall_ms, newest=newest)
+            note_ttls(batch.columns, records, wall_ms, newest=newest)
         values, tokens = read_column(records, wall_ms, newest)
         self._metrics.quorums("get", MODE).observe(now - batch.started, len(records))
         self._answers.settle(batch, tokens, values, batch.keyspace, now, out)
@@ -364,34 +366,34 @@ class Reads:
             with suppress(ReadOnly, CorruptionError):
                 self._replica.merge_in(keys, records, payload, NO_DIGEST, out)
 
-    def _part_with_unknown(self, batch: ReadBatch, records: Records, now: float, out: Effects) -> Records:
+    def _fail_unknown_keys(self, batch: ReadBatch, records: Records, now: float, out: Effects) -> Records:
         """Fail the reads of keys that no fallback node has, because only an owner can report a key as absent.
 
         Return the records of the remaining keys.
         """
         unknown = [index for index, record in enumerate(records) if record is None]
-        self._answers.fail(batch.columns.select(unknown), no_copy(), now - batch.started, out)
+        self._answers.fail(batch.columns.select(unknown), no_owner_error(), now - batch.started, out)
         known = [index for index, record in enumerate(records) if record is not None]
         batch.columns, batch.keys = batch.columns.select(known), [batch.keys[index] for index in known]
         return [records[index] for index in known]
 
-    def _meet_damage(self, batch: ReadBatch, node: NodeIndex, records: Records, damage: str) -> None:
+    def _handle_unreadable(self, batch: ReadBatch, node: NodeIndex, records: Records, damage: str) -> None:
         """Count ``node`` as lost. If only some keys are unreadable there, retry them and the rest as two batches."""
-        damaged = [index for index, record in enumerate(records) if record == DAMAGED]
-        batch.meet_damage(node, damage)
+        damaged = [index for index, record in enumerate(records) if record == UNREADABLE]
+        batch.mark_unreadable(node, damage)
         if len(damaged) < len(batch.keys):
-            self._ask_again(batch, damaged)
-            self._ask_again(batch, sorted(set(range(len(batch.keys))).difference(damaged)))
+            self._retry(batch, damaged)
+            self._retry(batch, sorted(set(range(len(batch.keys))).difference(damaged)))
             batch.replied = True
             batch.columns, batch.keys, batch.spare = batch.columns.select(range(0)), [], []
 
-    def _ask_again(self, batch: ReadBatch, chosen: Sequence[int]) -> None:
+    def _retry(self, batch: ReadBatch, chosen: Sequence[int]) -> None:
         part = Located(batch.replicas, batch.columns, batch.keys).select(chosen)
         self.unasked.append(
             ReadBatch(self._new_batch(), part, batch.requirement, batch.started, keyspace=batch.keyspace)
         )
 
-    def _part_with_rest(self, batch: ReadBatch, count: int, is_full: bool, now: float, out: Effects) -> None:
+    def _split_unread(self, batch: ReadBatch, count: int, is_full: bool, now: float, out: Effects) -> None:
         """Keep the first ``count`` operations, which were read, in ``batch``. Fail or retry the others."""
         columns, keys = batch.columns, batch.keys
         begin, total = count, len(keys)
@@ -401,5 +403,5 @@ class Reads:
             message = f"a replica's response is limited to {READ_ANSWER_BYTES} bytes; read this key by itself"
             self._answers.fail(columns.select(range(count, begin)), TooLarge(message), now - batch.started, out)
         if begin < total:
-            self._ask_again(batch, range(begin, total))
+            self._retry(batch, range(begin, total))
         batch.columns, batch.keys = columns.select(range(count)), keys[:count]

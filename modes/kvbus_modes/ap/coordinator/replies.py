@@ -18,14 +18,14 @@ from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.frames import FORWARD_ANSWER
-from kvbus_modes.ap.versions.expiry import remaining_lives
+from kvbus_modes.ap.versions.expiry import remaining_ttls
 
 MODE = "ap"
 TOKEN = "ctx"
 _RETRY_AFTER_MS = 20
 
 
-class Answers:
+class Replies:
     """Completes operations, and sends the reply to a call when its last operation is complete.
 
     ``pending`` counts the operations that have been admitted and are not yet complete.
@@ -169,10 +169,10 @@ class Answers:
             self.finish(call, out)
 
 
-def note_lives(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
+def note_ttls(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
     """Add the remaining TTLs of the values in ``records`` to the replies."""
     for call, slot, record in zip(columns.calls, columns.slots, records, strict=True):
-        call.note_lives(slot, remaining_lives(record, wall_ms, newest) if record else [])
+        call.note_lives(slot, remaining_ttls(record, wall_ms, newest) if record else [])
 
 
 def overloaded() -> Overloaded:

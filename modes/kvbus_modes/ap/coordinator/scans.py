@@ -29,13 +29,13 @@ from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import BadRequest, ClientError, CorruptionError, PeerProtocolError, RequestTimeout, TooManySiblings
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.alarm import Alarm
-from kvbus_modes.ap.batch import DAMAGED_THERE, FILLING, MOVING, Batch, Verdict
-from kvbus_modes.ap.coordinator.replies import Answers
+from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
+from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, scan_payload
 from kvbus_modes.ap.replica.ownership import Ownership
-from kvbus_modes.ap.replica.ranges import ANSWER_WORK, CANNOT_SAY, Range, collect, partitions_of
+from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.expiry import remaining_lives
+from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
 
 _TICK_WORK = 1024
@@ -99,7 +99,7 @@ class ScanBatch(Batch):
         return now - self.started >= _PAGE_SHARE * (self.deadline - self.started)
 
 
-class Scans:
+class ScanCoordinator:
     """All scans that this node coordinates."""
 
     def __init__(
@@ -107,7 +107,7 @@ class Scans:
         *,
         replica: Replica,
         links: Links,
-        answers: Answers,
+        answers: Replies,
         alarm: Alarm,
         ownership: Ownership,
         topology: Topology,
@@ -148,7 +148,7 @@ class Scans:
         batch.start = self._resume(request, keyspace)
         batch.found, batch.lives, batch.spare, batch.size, batch.stride = [], [], [], 0, 1
         self.open[batch.id] = batch
-        self._alarm.by(batch.deadline)
+        self._alarm.wake_by(batch.deadline)
         self._enqueue(batch)
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
@@ -158,8 +158,8 @@ class Scans:
             batch = self.queue.popleft()
             batch.queued = False
             if not batch.replied:
-                self._run(batch, now, wall_ms, out)
-                self._judge(batch, now, wall_ms, out)
+                self._start_run(batch, now, wall_ms, out)
+                self._check_quorum(batch, now, wall_ms, out)
         if self.queue:
             out.wake(now)
 
@@ -175,18 +175,18 @@ class Scans:
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        if found == CANNOT_SAY:
-            batch.take_loss(node)
-            batch.damage = MOVING if is_moving else DAMAGED_THERE
-            self._judge(batch, now, wall_ms, out)
+        if found == UNREADABLE_RANGE:
+            batch.mark_lost(node)
+            batch.damage = MOVING if is_moving else PEER_UNREADABLE
+            self._check_quorum(batch, now, wall_ms, out)
             return
-        fits = found.answers(batch.start, batch.end, batch.request.prefix)
+        fits = found.is_valid_for(batch.start, batch.end, batch.request.prefix)
         if fits:
-            batch.take_answer(node)
+            batch.mark_answered(node)
             batch.answers[node] = found
         else:
-            batch.take_loss(node)
-        self._judge(batch, now, wall_ms, out)
+            batch.mark_lost(node)
+        self._check_quorum(batch, now, wall_ms, out)
         if not fits:
             raise PeerProtocolError(
                 "a SCAN_ANSWER must hold valid records in key order within the range, and at least one if truncated"
@@ -196,8 +196,8 @@ class Scans:
         """Query other replicas instead of ``nodes``."""
         for batch in list(self.open.values()):
             batch.spare = [node for node in batch.spare if node not in nodes]
-            if batch.take_losses(nodes):
-                self._judge(batch, now, wall_ms, out)
+            if batch.mark_all_lost(nodes):
+                self._check_quorum(batch, now, wall_ms, out)
 
     def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
         """Stop waiting for unresponsive replicas, and time out the pages whose deadline has passed."""
@@ -205,9 +205,9 @@ class Scans:
             if now >= batch.deadline:
                 self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), now, out)
                 continue
-            self._alarm.by(batch.deadline)
+            self._alarm.wake_by(batch.deadline)
             if not batch.queued:
-                self._judge(batch, now, wall_ms, out)
+                self._check_quorum(batch, now, wall_ms, out)
         if self.queue:
             out.wake(now)
 
@@ -222,7 +222,7 @@ class Scans:
             raise BadRequest("cursor was not issued by this cluster; restart the scan without a cursor")
         return keyspace.engine_head(partition) + request.cursor[2:]
 
-    def _run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _start_run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Request the run of partitions that begins at ``batch.start``. The caller then evaluates the quorum."""
         topology = self._topology
         partition = partition_of_key(batch.start)
@@ -248,9 +248,9 @@ class Scans:
         self._turn += 1
         batch.spare = self._links.candidates(replicas, self._turn, now)
         while batch.spare and not batch.requirement.met_by(batch.awaited | batch.answered):
-            self._ask_next(batch, now, wall_ms, out)
+            self._query_next(batch, now, wall_ms, out)
 
-    def _ask_next(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _query_next(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         node = batch.spare.pop()
         batch.awaited |= 1 << node
         request = batch.request
@@ -260,58 +260,62 @@ class Scans:
             out.send_peer(node, head + scan_payload(batch.start, batch.end, request.prefix, limit))
             self._links.sent(node, now)
             return
-        if self._ownership.refuses_one_of(partitions_of(batch.start, batch.end), batch.replicas.epoch):
-            batch.take_loss(node)
+        if self._ownership.refuses_any(partitions_of(batch.start, batch.end), batch.replicas.epoch):
+            batch.mark_lost(node)
             batch.damage = MOVING
             return
         try:
             found = collect(self._replica, batch.start, batch.end, request.prefix, limit)
         except CorruptionError as error:
-            batch.take_loss(node)
-            batch.damage = self._replica.met_damage(error, out)
+            batch.mark_lost(node)
+            batch.damage = self._replica.report_corruption(error, out)
             return
-        if found == CANNOT_SAY:
-            batch.take_loss(node)
-            batch.damage = FILLING
+        if found == UNREADABLE_RANGE:
+            batch.mark_lost(node)
+            batch.damage = REBUILDING
             return
         self._work += found.work
         unsynced = self._replica.unsynced()
         if unsynced is None:
-            batch.take_answer(node)
+            batch.mark_answered(node)
             batch.answers[node] = found
         else:
-            self._replica.when_durable(unsynced, partial(self._read_here, batch, found, wall_ms))
+            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, found, wall_ms))
 
-    def _read_here(self, batch: ScanBatch, found: Range, wall_ms: int, durable: bool, now: float, out: Effects) -> None:
-        if durable and batch.take_answer(self._me):
+    def _on_local_durable(
+        self, batch: ScanBatch, found: Range, wall_ms: int, durable: bool, now: float, out: Effects
+    ) -> None:
+        if durable and batch.mark_answered(self._me):
             batch.answers[self._me] = found
         elif not durable:
-            batch.take_loss(self._me)
-        self._judge(batch, now, wall_ms, out)
+            batch.mark_lost(self._me)
+        self._check_quorum(batch, now, wall_ms, out)
 
-    def _judge(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _check_quorum(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Evaluate the current run's quorum, and then wait, query another replica, retry, fail or finish the run."""
         while not batch.replied:
-            verdict = batch.verdict(self._links.responsive(now))
-            if verdict is Verdict.WAIT:
+            verdict = batch.quorum_state(self._links.responsive(now))
+            if verdict is QuorumState.WAIT:
                 return
-            if verdict is Verdict.SHORT and batch.spare:
-                self._ask_next(batch, now, wall_ms, out)
-            elif verdict is Verdict.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch:
+            if verdict is QuorumState.SHORT and batch.spare:
+                self._query_next(batch, now, wall_ms, out)
+            elif (
+                verdict is QuorumState.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch
+            ):
                 # The topology has changed, and each owner may have lost one of the run's partitions.
                 batch.release(self._links)
                 batch.damage = ""
                 self._enqueue(batch)
                 out.wake(now)
                 return
-            elif verdict is Verdict.SHORT and (not batch.answers or batch.requirement.demanded):
+            elif verdict is QuorumState.SHORT and (not batch.answers or batch.requirement.demanded):
                 few = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
-                self._fail(batch, batch.too_few_copies() if batch.damage else few, now, out)
+                self._fail(batch, batch.too_few_replicas_error() if batch.damage else few, now, out)
             else:
-                self._take_run(batch, now, wall_ms, out)
+                self._finish_run(batch, now, wall_ms, out)
                 return
 
-    def _take_run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
+    def _finish_run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Add the keys up to the frontier to the page. Then queue the next run or send the page."""
         batch.release(self._links)
         self._answers.mark(batch, batch.keyspace, now)
@@ -327,21 +331,21 @@ class Scans:
         for key in sorted(records):
             values, _ = read(records[key], wall_ms, newest)
             if values and not self._add(batch, key, values):
-                self._answer(batch, batch.found[-1][0] + b"\x00", now, out)
+                self._send_page(batch, batch.found[-1][0] + b"\x00", now, out)
                 return
             if values and batch.request.with_ttl:
-                batch.lives.append(remaining_lives(records[key], wall_ms, newest))
+                batch.lives.append(remaining_ttls(records[key], wall_ms, newest))
         if frontiers:
             batch.start = frontier + b"\x00"
             batch.stride = min(batch.stride * 2, ANSWER_WORK)
         elif (following := batch.request.next_partition(batch.last_partition + 1)) >= self._topology.partitions:
-            self._answer(batch, None, now, out)
+            self._send_page(batch, None, now, out)
             return
         else:
             batch.start = batch.keyspace.engine_head(following)
             batch.stride = 1
         if batch.is_late(now):
-            self._answer(batch, batch.start, now, out)
+            self._send_page(batch, batch.start, now, out)
         else:
             self._enqueue(batch)
 
@@ -360,7 +364,7 @@ class Scans:
         batch.found.append((key, values))
         return True
 
-    def _answer(self, batch: ScanBatch, resume_at: bytes | None, now: float, out: Effects) -> None:
+    def _send_page(self, batch: ScanBatch, resume_at: bytes | None, now: float, out: Effects) -> None:
         batch.replied = True
         del self.open[batch.id]
         fields = {**batch.request.beside, "keys": [key[ENGINE_HEAD_BYTES:] for key, _ in batch.found]}

@@ -17,7 +17,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import NoQuorum
 
 
-class Fallbacks:
+class FallbackSelector:
     """Chooses the fallback nodes for a key."""
 
     def __init__(self, links: Links, topology: Topology) -> None:
@@ -25,7 +25,7 @@ class Fallbacks:
         self._me = links.me
         self._topology = topology
 
-    def join(self, located: Located, requirement: Requirement, is_read: bool, now: float) -> Located:
+    def add_fallbacks(self, located: Located, requirement: Requirement, is_read: bool, now: float) -> Located:
         """Add fallback nodes to the replica set, because too few owners are responsive for a best-effort quorum.
 
         A read adds as many fallback nodes as there are owners, because any of them may hold the record. A write adds
@@ -41,7 +41,7 @@ class Fallbacks:
             return located
         else:
             count = max(1, requirement.needed - there.bit_count())
-        chosen = [node for node in self._next(owners) if responsive >> node & 1][:count]
+        chosen = [node for node in self._candidates(owners) if responsive >> node & 1][:count]
         if not chosen:
             return located
         fallbacks = mask_of(chosen)
@@ -50,7 +50,7 @@ class Fallbacks:
         )
         return located._replace(replicas=replicas)
 
-    def _next(self, owners: ReplicaSet) -> list[NodeIndex]:
+    def _candidates(self, owners: ReplicaSet) -> list[NodeIndex]:
         """Return the candidate nodes. All coordinators use the same order, except that each puts itself first."""
         first = owners.nodes[-1]
         count, there = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
@@ -60,7 +60,7 @@ class Fallbacks:
         return others
 
 
-def knows_absence(replicas: ReplicaSet, answered: int) -> bool:
+def includes_owner(replicas: ReplicaSet, answered: int) -> bool:
     """Return whether the mask ``answered`` includes an owner, which is needed to report a key as absent."""
     return bool(answered & replicas.owners)
 
@@ -72,7 +72,7 @@ def unknown_deletes(located: Located, current: Sequence[bytes | None]) -> list[i
     return [index for index, (value, context, record) in operations if value is None and not context and not record]
 
 
-def no_copy() -> NoQuorum:
+def no_owner_error() -> NoQuorum:
     """Return the error for a key whose owners are unreachable and of which no fallback node has a record."""
     return NoQuorum(
         "no owner of the key can be reached, and no fallback node has the key; retry when an owner is reachable",

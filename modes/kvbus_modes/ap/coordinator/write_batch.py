@@ -72,7 +72,7 @@ class WriteBatch(Batch):
         super().retire(now)
         self.versions, self.stragglers, self.kept = _NONE, {}, {}
 
-    def part_with(self, failed: tuple[int, ...]) -> None:
+    def split_failed(self, failed: tuple[int, ...]) -> None:
         """Move each operation that a node could not store into a batch with its own quorum state."""
         positions = self.positions or {index: index for index in range(len(self.columns.keys))}
         leaving = [index for index in failed if index in positions and index not in self.stragglers]

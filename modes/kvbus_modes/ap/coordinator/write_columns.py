@@ -15,13 +15,13 @@ def blind_deletes(columns: RequestColumns) -> list[int]:
     return [index for index, (value, context) in operations if value is None and context == b""]
 
 
-def take_off_deadline(columns: RequestColumns, seconds: float) -> None:
+def reduce_deadline(columns: RequestColumns, seconds: float) -> None:
     """Subtract ``seconds`` of waiting from the operations' deadline, leaving at least 1 ms."""
     left_ms = columns.options.deadline_ms - ceil(seconds * 1000)
     columns.options = columns.options._replace(deadline_ms=max(left_ms, 1))
 
 
-def first_of_each(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
+def first_context_per_key(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
     """Return the contexts, with the empty context for every operation on a key after the first.
 
     This keeps later operations off the fast path, because they must build on the record that the first one creates.

@@ -25,20 +25,20 @@ from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.alarm import Alarm
-from kvbus_modes.ap.batch import Verdict
+from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.contested_keys import ContestedKeys
-from kvbus_modes.ap.coordinator.new_versions import NewVersions
-from kvbus_modes.ap.coordinator.replies import MODE, Answers
-from kvbus_modes.ap.coordinator.sloppy_quorum import no_copy, unknown_deletes
+from kvbus_modes.ap.coordinator.new_versions import VersionFactory
+from kvbus_modes.ap.coordinator.replies import MODE, Replies
+from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error, unknown_deletes
 from kvbus_modes.ap.coordinator.write_batch import Versions, WriteBatch
-from kvbus_modes.ap.coordinator.write_columns import blind_deletes, take_off_deadline
-from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, judged_digest, write_payload
+from kvbus_modes.ap.coordinator.write_columns import blind_deletes, reduce_deadline
+from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, write_digest, write_payload
 from kvbus_modes.ap.replica.corrupt_records import Repairs
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import DOT_BEGIN, DOT_END
 from kvbus_modes.ap.versions.siblings import EpochLease, has_dot, merge
 
@@ -55,7 +55,7 @@ _MAY_APPLY = "the write may still be applied"
 _REFUSED = ", because a node's record of the key is corrupt and being repaired, or its disk is full"
 
 
-class Writes:
+class WriteCoordinator:
     """All write batches that this node coordinates."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Writes:
         hand_over: Callable[[Located, float, Effects], None],
         lease: EpochLease,
         links: Links,
-        answers: Answers,
+        answers: Replies,
         alarm: Alarm,
         metrics: Metrics,
         ownership: Ownership,
@@ -86,7 +86,7 @@ class Writes:
         self._metrics = metrics
         self._ownership = ownership
         self._relays = relays
-        self._new_versions = NewVersions(
+        self._new_versions = VersionFactory(
             replica=replica, lease=lease, answers=answers, metrics=metrics, sibling_cap=sibling_cap
         )
         self._new_batch = new_batch
@@ -110,11 +110,11 @@ class Writes:
         try:
             current = self._replica.multi_get(keys)
         except CorruptionError as error:
-            self._replica.met_damage(error, out)
+            self._replica.report_corruption(error, out)
             found, damaged = self._replica.read_each(keys)
             if damaged:
                 part = located.select(damaged)
-                repaired = partial(self._repaired, part, keyspace, requirement, now, wall_ms)
+                repaired = partial(self._on_repaired, part, keyspace, requirement, now, wall_ms)
                 self._repairs.before_write(part, repaired, now, out)
             intact = sorted(set(range(len(keys))).difference(damaged))
             if not intact:
@@ -123,7 +123,7 @@ class Writes:
             located, current = located.select(intact), [found[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
-    def _repaired(
+    def _on_repaired(
         self,
         located: Located,
         keyspace: Keyspace,
@@ -134,7 +134,7 @@ class Writes:
         now: float,
         out: Effects,
     ) -> None:
-        take_off_deadline(located.columns, now - begun)
+        reduce_deadline(located.columns, now - begun)
         if lost is None:
             self._hand_over(located, now, out)
             return
@@ -159,14 +159,14 @@ class Writes:
         out: Effects,
     ) -> None:
         if located.replicas.fallbacks >> self._me & 1 and (unknown := unknown_deletes(located, current)):
-            self._answers.fail(located.columns.select(unknown), no_copy(), 0.0, out)
+            self._answers.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
             known = sorted(set(range(len(current))).difference(unknown))
             located, current = located.select(known), [current[index] for index in known]
         versions = self._new_versions.make(located, current, wall_ms, out)
         if versions.records:
-            self._spread(versions, keyspace, requirement, now, out)
+            self._replicate(versions, keyspace, requirement, now, out)
 
-    def _spread(
+    def _replicate(
         self, versions: Versions, keyspace: Keyspace, requirement: Requirement, now: float, out: Effects
     ) -> None:
         """Store the records and send them to the replicas. A batch that is too large for one frame is halved."""
@@ -175,7 +175,7 @@ class Writes:
         payload = write_payload(keys, records)
         if len(payload) > _FRAME_BYTES and len(keys) > 1:
             for half in (range(len(keys) // 2), range(len(keys) // 2, len(keys))):
-                self._spread(versions.select(half), keyspace, requirement, now, out)
+                self._replicate(versions.select(half), keyspace, requirement, now, out)
             return
         try:
             lsn = self._replica.store(keys, records, payload, previous, out)
@@ -186,23 +186,23 @@ class Writes:
         batch = WriteBatch(self._new_batch(), versions, requirement, now, keyspace=keyspace)
         batch.awaited = located.replicas.mask & self._links.writable()
         if missed := located.replicas.mask & ~batch.awaited:
-            self._hints.add_far(missed, located.replicas, self._links.dc, keys)
+            self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
         if self._ownership.refused(keys, located.replicas.epoch):
             # The records stored here will be handed off, but this node does not count as a replica.
             batch.awaited &= ~(1 << self._me)
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
-        self._alarm.by(batch.deadline)
-        digest = NO_DIGEST if previous is None else judged_digest(payload, previous)
+        self._alarm.wake_by(batch.deadline)
+        digest = NO_DIGEST if previous is None else write_digest(payload, previous)
         flags = COUNTS | SAW_NOTHING if blind_deletes(columns) else COUNTS
         if None in columns.contexts and not versions.again:
             flags |= REPLACES
         self._send(batch, flags, digest + payload, now, out)
-        self._replica.when_durable(lsn, partial(self._stored_here, batch))
+        self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
 
     def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
         replicas, space = batch.replicas, batch.keyspace.space
-        relays = self._relays.choose(batch, self._may_know_more(batch), now) if len(replicas.dc_masks) > 1 else 0
+        relays = self._relays.choose(batch, self._possibly_newer_nodes(batch), now) if len(replicas.dc_masks) > 1 else 0
         frame = relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + body
         if relays:
             relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON) + body
@@ -231,28 +231,28 @@ class Writes:
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        if kept and (batch.stragglers or not batch.replied) and all_sound(kept.values()):
+        if kept and (batch.stragglers or not batch.replied) and all_valid(kept.values()):
             for key, record in kept.items():
                 batch.kept[key] = merge(record, batch.kept.get(key, record))
         if failed and not batch.replied:
-            batch.part_with(failed)
+            batch.split_failed(failed)
         lost = dict.fromkeys(failed)
         for index, straggler in batch.stragglers.items():
             if index in lost:
-                straggler.take_loss(node)
+                straggler.mark_lost(node)
             else:
-                straggler.take_answer(node)
-        batch.take_answer(node)
-        self._judge_all(batch, now, out)
+                straggler.mark_answered(node)
+        batch.mark_answered(node)
+        self._check_quorums(batch, now, out)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Stop waiting for ``nodes`` in every batch."""
         self._relays.lost(nodes)
         for batch in list(self.open.values()):
-            if batch.take_losses(nodes):
+            if batch.mark_all_lost(nodes):
                 for straggler in batch.stragglers.values():
-                    straggler.take_losses(nodes)
-                self._judge_all(batch, now, out)
+                    straggler.mark_all_lost(nodes)
+                self._check_quorums(batch, now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
         """Complete the batches that wait only for unresponsive nodes, and time out those past their deadline."""
@@ -264,59 +264,59 @@ class Writes:
                 self._relays.expired(batch.id)
                 del self.open[batch.id]
             else:
-                self._judge_all(batch, now, out)
-                self._alarm.by(batch.deadline)
+                self._check_quorums(batch, now, out)
+                self._alarm.wake_by(batch.deadline)
 
-    def _stored_here(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
+    def _on_local_durable(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
         for each in (batch, *batch.stragglers.values()):
             if durable:
-                each.take_answer(self._me)
+                each.mark_answered(self._me)
             else:
-                each.take_loss(self._me)
-        self._judge_all(batch, now, out)
+                each.mark_lost(self._me)
+        self._check_quorums(batch, now, out)
 
-    def _judge_all(self, batch: WriteBatch, now: float, out: Effects) -> None:
+    def _check_quorums(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Evaluate a batch and its stragglers. After the reply, keep only the state needed for late responses."""
         is_over = True
         for straggler in batch.stragglers.values():
-            self._judge(straggler, now, out)
+            self._check_quorum(straggler, now, out)
             is_over = is_over and straggler.replied
-        self._judge(batch, now, out)
+        self._check_quorum(batch, now, out)
         if batch.awaited and batch.replied and is_over:
             batch.retire(now)
-            self._alarm.by(batch.deadline)
+            self._alarm.wake_by(batch.deadline)
 
-    def _judge(self, batch: WriteBatch, now: float, out: Effects) -> None:
+    def _check_quorum(self, batch: WriteBatch, now: float, out: Effects) -> None:
         if not batch.replied:
-            verdict = batch.verdict(self._links.responsive(now))
-            if verdict is Verdict.MET:
-                if not ((asked := self._may_know_more(batch)) and asked & self._links.responsive(now)):
-                    self._settle(batch, now, out)
-            elif verdict is Verdict.SHORT:
-                self._give_up(batch, "too few replicas acknowledged", now, out)
+            verdict = batch.quorum_state(self._links.responsive(now))
+            if verdict is QuorumState.MET:
+                if not ((asked := self._possibly_newer_nodes(batch)) and asked & self._links.responsive(now)):
+                    self._complete(batch, now, out)
+            elif verdict is QuorumState.SHORT:
+                self._quorum_missed(batch, "too few replicas acknowledged", now, out)
         if not batch.awaited:
             self.open.pop(batch.id, None)
 
-    def _may_know_more(self, batch: WriteBatch) -> int:
+    def _possibly_newer_nodes(self, batch: WriteBatch) -> int:
         """Return the mask of the awaited nodes that may hold more versions for a write without a context to replace.
 
         A node that has just reconnected may have accepted writes during the network partition, and no quorum sees these
         until anti-entropy has run. For a contested key, any replica may have newer versions.
         """
-        is_contested = self._contested.has_one_of(batch.versions.located.engine_keys)
-        asked = batch.awaited if is_contested else batch.awaited & self._replica.unequal
+        is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
+        asked = batch.awaited if is_contested else batch.awaited & self._replica.uncompared
         return asked if asked and None in batch.columns.contexts else 0
 
     def _expire(self, batch: WriteBatch, now: float, out: Effects) -> None:
         if not batch.replied and batch.requirement.met_by(batch.answered):
-            self._settle(batch, now, out)
+            self._complete(batch, now, out)
         elif not batch.replied:
-            self._give_up(batch, "the deadline passed", now, out)
+            self._quorum_missed(batch, "the deadline passed", now, out)
 
-    def _give_up(self, batch: WriteBatch, cause: str, now: float, out: Effects) -> None:
+    def _quorum_missed(self, batch: WriteBatch, cause: str, now: float, out: Effects) -> None:
         """Reply ``degraded`` if a best-effort quorum was missed but one replica is durable, or else ``timeout``."""
         if batch.answered and not batch.requirement.demanded:
-            self._settle(batch, now, out)
+            self._complete(batch, now, out)
             return
         batch.replied = True
         required, acks = batch.requirement.needed, batch.answered.bit_count()
@@ -327,17 +327,17 @@ class Writes:
         )
         self._answers.fail(batch.columns, error, now - batch.started, out)
 
-    def _settle(self, batch: WriteBatch, now: float, out: Effects) -> None:
+    def _complete(self, batch: WriteBatch, now: float, out: Effects) -> None:
         batch.replied = True
         if batch.kept:
-            self._write_again(batch, now, out)
+            self._repeat_write(batch, now, out)
         elif not (batch.awaited or batch.lost or batch.versions.again):
             self._contested.remove(batch.versions.located.engine_keys)
         tokens = batch.versions.tokens
         self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))
         self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
 
-    def _write_again(self, batch: WriteBatch, now: float, out: Effects) -> None:
+    def _repeat_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Repeat the writes without a context for which a replica reported versions that this node did not have.
 
         The repeated writes move to a new batch. A write whose version has been replaced in the meantime is not
@@ -356,6 +356,6 @@ class Writes:
             return
         part = versions.located.select(list(known))
         batch.keep([index for index in range(len(keys)) if index not in known])
-        take_off_deadline(part.columns, now - batch.started)
+        reduce_deadline(part.columns, now - batch.started)
         anew = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
-        self._spread(anew._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
+        self._replicate(anew._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)

@@ -27,18 +27,18 @@ from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.merkle import BUCKETS, bucket_of, fingerprint
 from kvbus.core.node import REPAIR_NOW
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology.changes import moving
+from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
-from kvbus_modes.ap.repair.background import Ask, Background, UnreadableThere, Work
-from kvbus_modes.ap.repair.cross_dc_pairs import FarCopies
-from kvbus_modes.ap.repair.merkle_trees import DAMAGED, Trees
-from kvbus_modes.ap.repair.partition_streaming import give, has_few, receive
-from kvbus_modes.ap.repair.rebuild import Filling
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest, Work
+from kvbus_modes.ap.repair.cross_dc_pairs import CrossDcPairs
+from kvbus_modes.ap.repair.merkle_trees import DAMAGED, MerkleTrees
+from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive, send_partition
+from kvbus_modes.ap.repair.rebuild import Rebuild
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.store import Replica
 
@@ -47,10 +47,10 @@ EXCHANGE, PARTITION_EXCHANGE, HAND_OFF = "exchange", "partition exchange", "hand
 _SERVING = "serving"
 _ROUND_KEYS = 16_384
 """The approximate number of keys that each replica compares in one round of a partition."""
-_MOST_ROUNDS = 1000
+_MAX_ROUNDS = 1000
 _WRITE_KEYS = 256
 
-Step: TypeAlias = Generator[Ask | None, bytes, None]
+Step: TypeAlias = Generator[PeerRequest | None, bytes, None]
 
 
 class AntiEntropy:
@@ -61,7 +61,7 @@ class AntiEntropy:
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
-        background: Background,
+        background: BackgroundTasks,
         hints: Hints,
     ) -> None:
         self._topology = context.topology
@@ -75,10 +75,10 @@ class AntiEntropy:
         # A frame is sent in one piece, so under a rate limit it may hold at most one second's worth of bytes.
         self._frame_bytes = context.repair_far_bytes_s
         self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
-        self._far = FarCopies(context.me, context.topology)
-        self._shared = self._owned_with_others()
-        self.trees = Trees(replica)
-        self._filling = Filling(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
+        self._far = CrossDcPairs(context.me, context.topology)
+        self._shared = self._shared_partitions()
+        self.trees = MerkleTrees(replica)
+        self._filling = Rebuild(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
         # The peers with which a rebuild needs an exchange that begins under the newest topology.
         self._to_repeat: list[NodeIndex] = []
 
@@ -86,13 +86,16 @@ class AntiEntropy:
         """Apply a newer topology."""
         # The dictionary is updated in place, because the rebuild holds a reference to it.
         self._shared.clear()
-        self._shared.update(self._owned_with_others())
+        self._shared.update(self._shared_partitions())
         self._filling.renew()
         self._to_repeat = list(self._shared) if self._replica.is_filling else []
-        changes, on_their_way = self._replica.changes, {partition for partition, _, _ in moving(self._topology.state)}
+        changes, on_their_way = (
+            self._replica.changes,
+            {partition for partition, _, _ in pending_moves(self._topology.state)},
+        )
         changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
 
-    def _owned_with_others(self) -> dict[NodeIndex, list[int]]:
+    def _shared_partitions(self) -> dict[NodeIndex, list[int]]:
         """Return, for each other member, the partitions that both it and this node own."""
         owners = self._topology.owners
         return {
@@ -107,7 +110,7 @@ class AntiEntropy:
         The node with the lower short id initiates the exchange. A rebuilding node always initiates one.
         """
         if REPAIR_JOB in tick.jobs:
-            self.trees.renew_old(tick.now)
+            self.trees.expire_old(tick.now)
         if tick.is_filling and not self._replica.is_filling:
             self._filling.begin()
             self._to_repeat = list(self._shared)
@@ -116,7 +119,7 @@ class AntiEntropy:
         back = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
         for peer in back:
             if self._shared.get(peer):
-                self._replica.unequal |= 1 << peer
+                self._replica.uncompared |= 1 << peer
         for peer in self._hints.pending():
             if peer not in self._shared:
                 # The peer was removed from the cluster and will never collect its hints.
@@ -125,26 +128,26 @@ class AntiEntropy:
         for peer in self._shared if is_due else back:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
                 self._metrics.hint_replays_total += len(missed)
-                self._background.begin(HAND_OFF, peer, self._hand_off(missed), out, urgent=True)
+                self._background.begin(HAND_OFF, peer, self._replay_hints(missed), out, urgent=True)
         is_filling = self._replica.is_filling
         for peer in self._shared:
             if peer in back:
-                self._far.came_back(peer)
+                self._far.reconnected(peer)
             elif REPAIR_JOB in tick.jobs:
-                self._far.begin_turn(peer)
+                self._far.begin_round(peer)
             if (peer > self._me or is_filling) and (is_due or tick.is_filling or peer in back):
-                is_urgent = is_filling or is_ordered or (peer in back and not self._far.is_far(peer))
+                is_urgent = is_filling or is_ordered or (peer in back and not self._far.is_remote(peer))
                 self.exchange(peer, out, urgent=is_urgent)
             for partition in tick.repairs:
                 if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
                     self._background.begin(PARTITION_EXCHANGE, peer, self._exchange_one(partition), out, urgent=True)
 
-    def begin_anew(self, now: float, out: Effects) -> None:
+    def restart_timed_out(self, now: float, out: Effects) -> None:
         """Restart the exchanges with peers that have not responded to a request."""
         for peer in self._background.drop_unanswered(now, out):
             self.exchange(peer, out, urgent=True)
 
-    def end_filling(self, out: Effects) -> None:
+    def finish_rebuild(self, out: Effects) -> None:
         """Finish the rebuild and serve reads again, once all data has been fetched from the other owners.
 
         The rebuild does not finish while this node is the source of a move. A partition that it has given away is not
@@ -155,7 +158,7 @@ class AntiEntropy:
             for peer in self._to_repeat:
                 self.exchange(peer, out, urgent=True)
             self._to_repeat = [peer for peer in self._to_repeat if peer in busy]
-        if self._filling.is_over() and all(move.giver != self._me for move in self._topology.state.moves.values()):
+        if self._filling.is_complete() and all(move.source != self._me for move in self._topology.state.moves.values()):
             self._replica.is_filling = False
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
@@ -179,8 +182,8 @@ class AntiEntropy:
         if head.kind not in frames.REQUESTS:
             raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
         if head.kind == frames.EQUAL:
-            self._replica.unequal &= ~(1 << peer)
-            self._background.begin(_SERVING, peer, self._give_all([]), out, urgent=True, answers=head.batch)
+            self._replica.uncompared &= ~(1 << peer)
+            self._background.begin(_SERVING, peer, self._serve_wanted([]), out, urgent=True, answers=head.batch)
             return
         keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
         if keyspace is None:
@@ -195,7 +198,7 @@ class AntiEntropy:
 
     def _answer(self, peer: NodeIndex, keyspace: Keyspace, kind: int, frame: bytes) -> Work:
         if kind == frames.WANTED:
-            return self._give_all(frames.read_wanted(frame))
+            return self._serve_wanted(frames.read_wanted(frame))
         if kind == frames.BUCKETS:
             partition, count, sums = frames.read_partition(frame)
             if partition >= self._topology.partitions:
@@ -205,7 +208,7 @@ class AntiEntropy:
             named = frames.read_numbers(frame[HEAD_BYTES:])
             if len(named) != 1 or named[0] >= self._topology.partitions:
                 raise PeerProtocolError("a CHANGED request must name exactly one existing partition")
-            return self._give_changed(keyspace.engine_head(named[0]))
+            return self._serve_changed(keyspace.engine_head(named[0]))
         roots = frames.read_numbers(frame[HEAD_BYTES:])
         if len(roots) != len(self._shared[peer]):
             raise PeerProtocolError(f"received {len(roots)} roots for {len(self._shared[peer])} shared partitions")
@@ -217,25 +220,25 @@ class AntiEntropy:
         is_whole, compared = True, list[bytes]()
         for keyspace in list(self._keyspaces.values()):
             if self._replica.is_filling:
-                yield from self._filling.take_from(peer, keyspace)
-                compared += self._filling.complete_at(peer, keyspace)
+                yield from self._filling.stream_from(peer, keyspace)
+                compared += self._filling.comparable_heads(peer, keyspace)
             for partition in (yield from self._differing(keyspace, peer)):
-                if not is_all and self._far.is_left_to_others(peer, partition, self._links.reachable()):
+                if not is_all and self._far.should_skip(peer, partition, self._links.reachable()):
                     is_whole = False
                     continue
                 try:
-                    yield from self.level(keyspace, partition)
-                except (CorruptionError, UnreadableThere):
+                    yield from self.reconcile(keyspace, partition)
+                except (CorruptionError, PeerCannotServe):
                     # A corrupt replica cannot be compared, and a node with a full disk cannot store records.
                     is_whole = False
         self._metrics.merkle_exchanges_total += 1
         if is_whole:
             self._filling.compared(peer, compared)
-            self._replica.unequal &= ~(1 << peer)
-            yield Ask(frames.EQUAL, 0, b"")
+            self._replica.uncompared &= ~(1 << peer)
+            yield PeerRequest(frames.EQUAL, 0, b"")
         return b""
 
-    def _differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[Ask | None, bytes, list[int]]:
+    def _differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, list[int]]:
         """Return the shared partitions whose roots differ from the peer's.
 
         A write during the comparison makes a partition differ briefly. A partition is therefore returned only if it
@@ -248,53 +251,55 @@ class AntiEntropy:
             roots = yield from self.trees.roots(heads)
             if partitions != self._shared.get(peer):
                 # The topology has changed, so the peer would match the roots to the wrong partitions.
-                raise UnreadableThere
-            differing &= set(frames.read_numbers((yield Ask(frames.ROOTS, keyspace.space, frames.numbers(roots)))))
+                raise PeerCannotServe
+            differing &= set(
+                frames.read_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, frames.numbers(roots))))
+            )
             if not differing:
                 break
         return sorted(differing)
 
     def _exchange_one(self, partition: int) -> Work:
         for keyspace in list(self._keyspaces.values()):
-            yield from self.level(keyspace, partition)
+            yield from self.reconcile(keyspace, partition)
         return b""
 
     def copy(self, keyspace: Keyspace, partition: int) -> Step:
         """Copy a partition from the peer. Stream all of it if the local replica is nearly empty, and then reconcile."""
         head = keyspace.engine_head(partition)
-        if has_few(self._replica, head):
+        if is_nearly_empty(self._replica, head):
             # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
             self._replica.changes.forget(head)
             yield from receive(keyspace, partition)
-        yield from self.level(keyspace, partition)
+        yield from self.reconcile(keyspace, partition)
 
-    def level(self, keyspace: Keyspace, partition: int) -> Step:
+    def reconcile(self, keyspace: Keyspace, partition: int) -> Step:
         """Send each replica of a partition the records that the other had when the call began.
 
         Each round handles a subset of the buckets. The loop does not wait for the replicas to be equal, because that
         may never happen while the partition is being written.
         """
         head = keyspace.engine_head(partition)
-        for _ in range(_MOST_ROUNDS):
+        for _ in range(_MAX_ROUNDS):
             tree = yield from self.trees.tree(head)
             payload = frames.partition_payload(partition, tree.keys, tree.sums)
-            buckets, theirs = frames.read_differing((yield Ask(frames.BUCKETS, keyspace.space, payload)))
+            buckets, theirs = frames.read_differing((yield PeerRequest(frames.BUCKETS, keyspace.space, payload)))
             missing: list[bytes] = []
             if buckets:
                 yield from self.trees.read(head, partial(_compare, frozenset(buckets), theirs, missing))
             if not missing and not theirs:
                 return
-            yield from self._give(missing)
+            yield from self._send_records(missing)
             if theirs:
-                yield Ask(frames.WANTED, keyspace.space, pack_full_column(list(theirs)))
+                yield PeerRequest(frames.WANTED, keyspace.space, pack_full_column(list(theirs)))
             if frames.NO_MORE in buckets:
                 return
-        raise UnreadableThere
+        raise PeerCannotServe
 
     # ── responder ──
 
     def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], theirs: Sequence[int]) -> Work:
-        yield from self._filling.pause()
+        yield from self._filling.wait_for_streams()
         mine = yield from self.trees.roots(list(map(keyspace.engine_head, partitions)))
         found = zip(partitions, mine, theirs, strict=True)
         return frames.numbers([partition for partition, own, their in found if own != their or own == DAMAGED])
@@ -302,63 +307,63 @@ class AntiEntropy:
     def _compare_buckets(self, keyspace: Keyspace, partition: int, count: int, sums: array[int]) -> Work:
         head = keyspace.engine_head(partition)
         if not count:
-            yield from give(self._replica, head, self._metrics, self._frame_bytes)
+            yield from send_partition(self._replica, head, self._metrics, self._frame_bytes)
             return frames.differing_payload([], [], [])
-        yield from self._filling.pause()
+        yield from self._filling.wait_for_streams()
         tree = yield from self.trees.tree(head)
         most = max(1, _ROUND_KEYS * BUCKETS // max(count, tree.keys, 1))
         differing = tree.differing(sums)
         buckets = differing[:most]
         found: dict[bytes, int] = {}
         if buckets:
-            yield from self.trees.read(head, partial(_note, frozenset(buckets), found))
+            yield from self.trees.read(head, partial(_add_fingerprints, frozenset(buckets), found))
             if len(differing) <= most:
                 buckets.append(frames.NO_MORE)
         return frames.differing_payload(buckets, list(found), list(found.values()))
 
-    def _give_changed(self, head: bytes) -> Work:
+    def _serve_changed(self, head: bytes) -> Work:
         name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
         lacks = frames.LACKS if self._replica.is_filling else b""
         try:
             self._replica.multi_get(sorted(keys))
         except CorruptionError:
             lacks = frames.LACKS
-        yield from self._give(sorted(keys))
+        yield from self._send_records(sorted(keys))
         return name + lacks
 
-    def _hand_off(self, missed: list[bytes]) -> Work:
+    def _replay_hints(self, missed: list[bytes]) -> Work:
         # The peer delays a response until its end of the link is up. An acknowledgement sent earlier would be lost.
-        yield Ask(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
-        yield from self._give(missed)
+        yield PeerRequest(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
+        yield from self._send_records(missed)
         return b""
 
-    def _give_all(self, keys: list[bytes]) -> Work:
-        yield from self._give(keys)
+    def _serve_wanted(self, keys: list[bytes]) -> Work:
+        yield from self._send_records(keys)
         return b""
 
     # ── both roles ──
 
-    def _give(self, keys: Sequence[bytes]) -> Step:
+    def _send_records(self, keys: Sequence[bytes]) -> Step:
         """Send the local records at ``keys`` to the peer, and wait for the acknowledgement of each frame."""
         at, count, is_whole = 0, _WRITE_KEYS, True
         while at < len(keys):
             chosen = list(keys[at : at + count])
-            records = that_fit(self._replica.present(chosen), self._frame_bytes)
+            records = fitting_prefix(self._replica.present(chosen), self._frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
             there = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
             if there:
                 payload = write_payload([key for key, _ in there], [record for _, record in there])
                 self._metrics.merkle_keys_repaired_total += len(there)
-                refused = yield Ask(WRITE, 0, NO_DIGEST + payload)
+                refused = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
                 if int.from_bytes(refused[:4], "little") == len(there):
                     # The peer's disk is full, or all of these records are corrupt there and are being repaired.
-                    raise UnreadableThere
+                    raise PeerCannotServe
                 is_whole = is_whole and not any(refused[:4])
         if not is_whole:
-            raise UnreadableThere
+            raise PeerCannotServe
 
 
-def _note(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:
+def _add_fingerprints(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:
     """Add the fingerprints of the records in ``buckets`` to ``found``."""
     found.update({key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets})
 

@@ -25,7 +25,7 @@ REQUESTS = (ROOTS, BUCKETS, WANTED, EQUAL, CHANGED)
 
 URGENT = 1
 """Flag of a request: the responder should handle it at high priority."""
-IN_WORK = 1
+IN_PROGRESS = 1
 """Flag of ANSWER: this is a keep-alive, and the response is still being computed."""
 CANNOT_READ = 2
 """Flag of ANSWER: the responder cannot serve the request, for example because its replica is corrupt."""
@@ -102,12 +102,12 @@ def read_wanted(frame: bytes) -> list[bytes]:
     return keys
 
 
-def prints_payload(prints: Mapping[bytes, int]) -> bytes:
+def fingerprints_payload(prints: Mapping[bytes, int]) -> bytes:
     """Encode a COLLECT or a PURGE: engine keys with the fingerprints of their records."""
     return pack_full_column(list(prints)) + numbers(list(prints.values()))
 
 
-def read_prints(frame: bytes) -> dict[bytes, int]:
+def read_fingerprints(frame: bytes) -> dict[bytes, int]:
     """Decode a COLLECT or a PURGE."""
     try:
         keys, end = unpack_full_column(frame, HEAD_BYTES)

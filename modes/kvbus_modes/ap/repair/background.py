@@ -18,10 +18,10 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.wire.peer_frames import Head, pack_head
-from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRUPT, IN_WORK, REQUESTS, URGENT
+from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRUPT, IN_PROGRESS, REQUESTS, URGENT
 
 
-class Ask(NamedTuple):
+class PeerRequest(NamedTuple):
     """A request that a task sends to its own peer, or to ``peer`` if that is set.
 
     If ``waits`` is false, the task continues in its next time slice and the response is discarded.
@@ -34,23 +34,23 @@ class Ask(NamedTuple):
     waits: bool = True
 
 
-Work: TypeAlias = Generator[Ask | None, bytes, bytes]
+Work: TypeAlias = Generator[PeerRequest | None, bytes, bytes]
 
 
-class UnreadableThere(Exception):
+class PeerCannotServe(Exception):
     """The peer cannot read the requested data, or cannot store the records that it was sent."""
 
 
-class CorruptThere(UnreadableThere):
+class PeerCorrupt(PeerCannotServe):
     """The peer's replica is corrupt, so asking it again does not help."""
 
 
-EASY_SECONDS, URGENT_SECONDS = 0.02, 0.006
+RELAXED_SECONDS, URGENT_SECONDS = 0.02, 0.006
 """The pause after a time slice, which takes about 1 ms.
 
 Tasks use up to 5% of a core, or up to a fifth of a core if replicas are known to differ.
 """
-_SIGN_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
+_KEEPALIVE_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 """The interval between keep-alives to a peer that awaits a response, and the timeout for a silent peer."""
 
 
@@ -70,10 +70,10 @@ class _Task:
         self.urgent = urgent
         self.answers = answers
         self.heard_at = self.told_at = 0.0
-        self.resume: Callable[[], Ask | None] = partial(next, work)
+        self.resume: Callable[[], PeerRequest | None] = partial(next, work)
 
 
-class Background:
+class BackgroundTasks:
     """Runs the background tasks of one node.
 
     Traffic to remote data centres is limited to ``far_bytes_s`` bytes per second. The value 0 disables the limit.
@@ -118,18 +118,18 @@ class Background:
         task = self.open.get(batch)
         if task is None or task.asked != peer:
             return
-        if head.kind == ANSWER and head.flags & IN_WORK:
+        if head.kind == ANSWER and head.flags & IN_PROGRESS:
             task.heard_at = now
             return
         del self.open[batch]
         if head.kind == ANSWER and head.flags & CANNOT_READ:
-            task.resume = partial(task.work.throw, CorruptThere() if head.flags & CORRUPT else UnreadableThere())
+            task.resume = partial(task.work.throw, PeerCorrupt() if head.flags & CORRUPT else PeerCannotServe())
         else:
             task.resume = partial(task.work.send, payload)
-        if self._is_held(task, now):
+        if self._is_throttled(task, now):
             self._ready.append(task)
         else:
-            self._go_on(task, now, out)
+            self._resume(task, now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
         """Run the ready tasks, if the pause is over, until one of them has used up a time slice.
@@ -141,14 +141,14 @@ class Background:
             if now < self._next_turn:
                 break
             task = self._ready.popleft()
-            if reachable >> task.peer & 1 and not self._is_held(task, now):
-                self._go_on(task, now, out)
+            if reachable >> task.peer & 1 and not self._is_throttled(task, now):
+                self._resume(task, now, out)
             else:
                 self._ready.append(task)
         for task in self._ready:
-            if reachable >> task.peer & 1 and self._is_held(task, now):
-                self._give_sign(task, now, out)
-                out.wake(min(self._far_turn, now + _SIGN_SECONDS))
+            if reachable >> task.peer & 1 and self._is_throttled(task, now):
+                self._send_keepalive(task, now, out)
+                out.wake(min(self._far_turn, now + _KEEPALIVE_SECONDS))
             elif reachable >> task.peer & 1:
                 out.wake(self._next_turn)
 
@@ -171,19 +171,19 @@ class Background:
             out.wake(min(task.heard_at for task in self.open.values()) + _SILENCE_SECONDS)
         return {task.asked for task in lost.values()}
 
-    def _is_held(self, task: _Task, now: float) -> bool:
-        return now < self._far_turn and (self._is_far(task.peer) or self._is_far(task.asked))
+    def _is_throttled(self, task: _Task, now: float) -> bool:
+        return now < self._far_turn and (self._is_remote(task.peer) or self._is_remote(task.asked))
 
-    def _is_far(self, peer: NodeIndex) -> bool:
+    def _is_remote(self, peer: NodeIndex) -> bool:
         return self._topology.members[peer].dc != self._links.dc
 
-    def _give_sign(self, task: _Task, now: float, out: Effects) -> None:
-        if task.answers is not None and now - task.told_at >= _SIGN_SECONDS:
+    def _send_keepalive(self, task: _Task, now: float, out: Effects) -> None:
+        if task.answers is not None and now - task.told_at >= _KEEPALIVE_SECONDS:
             task.told_at = now
-            self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, IN_WORK)
+            self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, IN_PROGRESS)
 
-    def _go_on(self, task: _Task, now: float, out: Effects) -> None:
-        self._give_sign(task, now, out)
+    def _resume(self, task: _Task, now: float, out: Effects) -> None:
+        self._send_keepalive(task, now, out)
         resume, task.resume = task.resume, partial(next, task.work)
         try:
             asked = resume()
@@ -191,7 +191,7 @@ class Background:
             if task.answers is not None:
                 self._send(task, ANSWER, 0, BatchId(task.answers), end.value, now, out)
             return
-        except (CorruptionError, UnreadableThere) as error:
+        except (CorruptionError, PeerCannotServe) as error:
             out.trace("copy_not_compared", peer=task.peer, reason=str(error))
             if task.answers is not None:
                 flags = CANNOT_READ | CORRUPT * isinstance(error, CorruptionError)
@@ -205,7 +205,7 @@ class Background:
             self._ready.append(task)
             # The short pause applies while any task is urgent, so that other tasks do not lengthen its pauses.
             is_urgent = any(each.urgent for each in self._ready)
-            self._next_turn = now + (URGENT_SECONDS if is_urgent else EASY_SECONDS)
+            self._next_turn = now + (URGENT_SECONDS if is_urgent else RELAXED_SECONDS)
         if asked is None:
             return
         task.asked = task.peer if asked.peer is None else asked.peer
@@ -229,16 +229,18 @@ class Background:
         if task.urgent and kind in REQUESTS:
             flags = URGENT
         peer = task.peer if kind == ANSWER else task.asked
-        if self._far_bytes_s and self._is_far(peer):
+        if self._far_bytes_s and self._is_remote(peer):
             self._far_turn = max(self._far_turn, now) + len(payload) / self._far_bytes_s
         out.send_peer(
             peer, pack_head(kind, space=space, batch=batch, epoch=self._topology.epoch, flags=flags) + payload
         )
 
 
-def asking(peer: NodeIndex, step: Generator[Ask | None, bytes, None]) -> Generator[Ask | None, bytes, None]:
+def redirect_to(
+    peer: NodeIndex, step: Generator[PeerRequest | None, bytes, None]
+) -> Generator[PeerRequest | None, bytes, None]:
     """Run ``step`` and send its requests to ``peer`` instead of the task's own peer."""
-    resume: Callable[[], Ask | None] = partial(next, step)
+    resume: Callable[[], PeerRequest | None] = partial(next, step)
     while True:
         try:
             asked = resume()
@@ -246,7 +248,7 @@ def asking(peer: NodeIndex, step: Generator[Ask | None, bytes, None]) -> Generat
             return
         try:
             answer = yield asked if asked is None else asked._replace(peer=peer)
-        except UnreadableThere as error:
+        except PeerCannotServe as error:
             resume = partial(step.throw, error)
         else:
             resume = partial(step.send, answer)

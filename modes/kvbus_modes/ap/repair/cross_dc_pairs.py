@@ -16,30 +16,30 @@ from kvbus.core.types import NodeIndex
 _IN_PAIRS, _ALL, _EVERY = 4, 5, 6
 
 
-class FarCopies:
+class CrossDcPairs:
     """Counts the anti-entropy rounds since each remote peer reconnected, and decides which pairs reconcile."""
 
     def __init__(self, me: NodeIndex, topology: Topology) -> None:
         self._me, self._topology = me, topology
         self._turns: dict[NodeIndex, int] = {}
 
-    def is_far(self, peer: NodeIndex) -> bool:
+    def is_remote(self, peer: NodeIndex) -> bool:
         """Return whether ``peer`` is in another data centre."""
         members = self._topology.members
         return members[peer].dc != members[self._me].dc
 
-    def came_back(self, peer: NodeIndex) -> None:
+    def reconnected(self, peer: NodeIndex) -> None:
         """Reset the round count of ``peer``."""
         self._turns[peer] = 0
 
-    def begin_turn(self, peer: NodeIndex) -> None:
+    def begin_round(self, peer: NodeIndex) -> None:
         """Count an anti-entropy round."""
         self._turns[peer] = self._turns.get(peer, 0) + 1
 
-    def is_left_to_others(self, peer: NodeIndex, partition: int, reachable: int) -> bool:
+    def should_skip(self, peer: NodeIndex, partition: int, reachable: int) -> bool:
         """Return whether this node and ``peer`` skip the partition in this round. ``reachable`` is a node mask."""
         turn = self._turns.get(peer, 0)
-        if not self.is_far(peer) or turn % _EVERY == _ALL:
+        if not self.is_remote(peer) or turn % _EVERY == _ALL:
             return False
         members = self._topology.members
         sides = [

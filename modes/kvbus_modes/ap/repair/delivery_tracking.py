@@ -13,22 +13,22 @@ from kvbus.core.columns import pack_full_column
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.repair.anti_entropy_frames import WANTED
-from kvbus_modes.ap.repair.background import Ask, Background, Work
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerRequest, Work
 
 _DELIVERY = "delivery"
 
 
-class Deliveries:
+class DeliveryTracker:
     """Tracks ``proven_at``, in monotonic seconds. Every frame sent before that time has arrived or never will."""
 
-    def __init__(self, background: Background, space: int) -> None:
+    def __init__(self, background: BackgroundTasks, space: int) -> None:
         self._background = background
         # Any keyspace will do, because the request must name one but asks for no keys.
         self._space = space
         self._unproven: dict[NodeIndex, None] = {}
         self.proven_at = -inf
 
-    def prove(self, peers: Sequence[NodeIndex], now: float, out: Effects) -> None:
+    def confirm(self, peers: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Ask all ``peers`` to confirm the frames sent so far, unless a confirmation is already in progress."""
         if not peers:
             self.proven_at = now
@@ -38,7 +38,7 @@ class Deliveries:
                 self._background.begin(_DELIVERY, peer, self._ask(peer, now), out, urgent=True)
 
     def _ask(self, peer: NodeIndex, now: float) -> Work:
-        yield Ask(WANTED, self._space, pack_full_column([]))
+        yield PeerRequest(WANTED, self._space, pack_full_column([]))
         self._unproven.pop(peer, None)
         if not self._unproven:
             self.proven_at = now

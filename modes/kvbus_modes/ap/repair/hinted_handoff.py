@@ -15,9 +15,16 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.ap.frames import that_fit
+from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
-from kvbus_modes.ap.repair.background import Ask, Background, CorruptThere, UnreadableThere, Work, asking
+from kvbus_modes.ap.repair.background import (
+    BackgroundTasks,
+    PeerCannotServe,
+    PeerCorrupt,
+    PeerRequest,
+    Work,
+    redirect_to,
+)
 from kvbus_modes.ap.repair.salvage import send_readable, write_to
 from kvbus_modes.ap.replica.store import Replica
 
@@ -25,10 +32,10 @@ _NAME = "fallback copies"
 _BATCH_KEYS = 128
 _LONGEST_PAUSE_SECONDS = 64.0
 # The first pause is a second.
-_AT_ONCE = 0.0, 0.5
+_NO_BACKOFF = 0.0, 0.5
 
 
-class HandOff:
+class HintedHandoff:
     """Tracks the partitions for which this node may hold hints, and the owners that have received all of them."""
 
     def __init__(
@@ -36,7 +43,7 @@ class HandOff:
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
-        background: Background,
+        background: BackgroundTasks,
         anti_entropy: AntiEntropy,
     ) -> None:
         self._me = context.me
@@ -47,33 +54,33 @@ class HandOff:
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
         # The target node of each replica that has moved away. It is reconciled instead of being sent every record.
-        self._takers: dict[bytes, NodeIndex] = {}
+        self._targets: dict[bytes, NodeIndex] = {}
         self._topology = context.topology
         self._owners = self._owners_elsewhere()
         # By partition, the mask of the nodes that have all local records. This node's own bit is set once it has
         # scanned the partition. After a start, every partition must be scanned.
-        self._given = dict.fromkeys(self._owners, 0)
+        self._delivered_to = dict.fromkeys(self._owners, 0)
         # Whether another pass is needed, because something has happened since the current pass began.
         self._is_due = False
         self._now = 0.0
         # The number of times that a failed log append has rolled back changes.
-        self._taken_back = 0
+        self._rollbacks = 0
         # For each partition that is written while an owner is unreachable, the time of the next full resend and the
         # backoff before it.
-        self._next: dict[bytes, tuple[float, float]] = {}
+        self._resend_backoff: dict[bytes, tuple[float, float]] = {}
 
     def renew(self) -> None:
         """Apply a newer topology. Partitions that this node has gained stay, and those it has lost are handed off."""
         before, self._owners = self._owners, self._owners_elsewhere()
         for partition, move in self._topology.state.moves.items():
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
-            if move.giver == self._me and heads[0] not in before:
-                self._takers.update(dict.fromkeys(heads, move.taker))
-        self._takers = {head: taker for head, taker in self._takers.items() if taker in self._owners.get(head, ())}
-        self._given = {
-            head: self._given.get(head, 0) if before.get(head) == owners else 0
+            if move.source == self._me and heads[0] not in before:
+                self._targets.update(dict.fromkeys(heads, move.target))
+        self._targets = {head: taker for head, taker in self._targets.items() if taker in self._owners.get(head, ())}
+        self._delivered_to = {
+            head: self._delivered_to.get(head, 0) if before.get(head) == owners else 0
             for head, owners in self._owners.items()
-            if head in self._given or before.get(head) != owners
+            if head in self._delivered_to or before.get(head) != owners
         }
 
     def _owners_elsewhere(self) -> dict[bytes, tuple[NodeIndex, ...]]:
@@ -89,49 +96,51 @@ class HandOff:
         """Start sending reachable owners the records that they do not have yet."""
         self._now = tick.now
         if tick.links:
-            self._next.clear()
+            self._resend_backoff.clear()
         for head in sorted(self._replica.changes.written & self._owners.keys()):
-            self._given.setdefault(head, 0)
+            self._delivered_to.setdefault(head, 0)
         self._is_due = True
-        if self._given and self._me not in self._background.peers(_NAME):
-            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=not self._takers)
+        if self._delivered_to and self._me not in self._background.peers(_NAME):
+            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=not self._targets)
 
-    def look_again(self) -> None:
+    def rescan_after_rollback(self) -> None:
         """Schedule a scan of all partitions after a rollback, which may have restored removed records."""
-        self._given = dict.fromkeys(self._owners, 0) | self._given
-        self._taken_back += 1
+        self._delivered_to = dict.fromkeys(self._owners, 0) | self._delivered_to
+        self._rollbacks += 1
 
     def pending(self) -> int:
         """Return the number of partitions that may hold records awaiting handoff."""
-        return len(self._given.keys() | self._replica.changes.written & self._owners.keys())
+        return len(self._delivered_to.keys() | self._replica.changes.written & self._owners.keys())
 
     def _hand_over_all(self) -> Work:
         while self._is_due:
             self._is_due = False
-            for head in list(self._given):
-                if head not in self._given:
+            for head in list(self._delivered_to):
+                if head not in self._delivered_to:
                     continue
                 try:
                     yield from self._hand_over_or_salvage(head)
-                except (CorruptionError, ReadOnly, UnreadableThere):
+                except (CorruptionError, ReadOnly, PeerCannotServe):
                     # The partition is retried in a later pass, so that it does not block the others.
                     continue
         return b""
 
-    def _hand_over_or_salvage(self, head: bytes) -> Generator[Ask | None, bytes, None]:
+    def _hand_over_or_salvage(self, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
         try:
             yield from self._hand_over(head)
-        except CorruptThere:
+        except PeerCorrupt:
             # A corrupt target cannot be compared with, so all owners are sent the records instead.
-            self._takers.pop(head, None)
+            self._targets.pop(head, None)
         except CorruptionError:
             if head in self._owners:
                 yield from self.discard_corrupt(head, self._owners[head])
                 self._replica.changes.written.discard(head)
-                self._takers.pop(head, None)
-                self._given.pop(head, None)
+                self._targets.pop(head, None)
+                self._delivered_to.pop(head, None)
 
-    def discard_corrupt(self, head: bytes, receivers: Sequence[NodeIndex]) -> Generator[Ask | None, bytes, None]:
+    def discard_corrupt(
+        self, head: bytes, receivers: Sequence[NodeIndex]
+    ) -> Generator[PeerRequest | None, bytes, None]:
         """Send ``receivers`` every readable record of a corrupt partition, and then drop the local replica.
 
         Raises:
@@ -140,7 +149,7 @@ class HandOff:
         """
         changes, partition, before = self._replica.changes, partition_of_key(head), self._topology.state
         if head in changes.watched or not receivers or mask_of(receivers) & ~self._links.reachable():
-            raise UnreadableThere
+            raise PeerCannotServe
         fresh = changes.watch(head)
         try:
             yield from send_readable(self._replica, head, receivers)
@@ -150,11 +159,11 @@ class HandOff:
                     before.owners[partition],
                     before.goal[partition],
                 ):
-                    raise UnreadableThere
+                    raise PeerCannotServe
                 if not fresh and self._replica.drop(head):
                     break
                 chosen = sorted(fresh)[:_BATCH_KEYS]
-                found = dict(zip(chosen, that_fit(self._replica.present(chosen)), strict=False))
+                found = dict(zip(chosen, fitting_prefix(self._replica.present(chosen)), strict=False))
                 fresh.difference_update(found)
                 if keys := [key for key in found if found[key]]:
                     yield from write_to(receivers, keys, list(filter(None, found.values())))
@@ -165,16 +174,16 @@ class HandOff:
         self._background.has_written = True
         self._background.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
-    def _give_up(self, head: bytes, taker: NodeIndex) -> Generator[Ask | None, bytes, None]:
+    def _release_moved(self, head: bytes, taker: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
         """Reconcile a moved replica with its target node, and then remove it.
 
         Records that are written in the meantime are removed only after all owners have received them.
         """
-        fresh, taken_back = self._replica.changes.watch(head), self._taken_back
+        fresh, taken_back = self._replica.changes.watch(head), self._rollbacks
         try:
             space, partition = head[:4], partition_of_key(head)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
-            yield from asking(taker, self._anti_entropy.level(keyspace, partition))
+            yield from redirect_to(taker, self._anti_entropy.reconcile(keyspace, partition))
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.forget(head)
             start = head
@@ -189,17 +198,17 @@ class HandOff:
             yield from self._send_rest(head, fresh)
         finally:
             self._replica.changes.watched.pop(head, None)
-        self._takers.pop(head, None)
-        if not fresh and taken_back == self._taken_back:
+        self._targets.pop(head, None)
+        if not fresh and taken_back == self._rollbacks:
             # A scan for remaining records would pass over all removed ones in a single time slice.
             self._replica.changes.written.discard(head)
-            self._given.pop(head, None)
+            self._delivered_to.pop(head, None)
 
-    def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[Ask | None, bytes, None]:
+    def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
         """Send all owners the records at the keys in ``fresh``, and remove them from ``fresh`` and from this node."""
         while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
             chosen = sorted(fresh)[:_BATCH_KEYS]
-            found = dict(zip(chosen, that_fit(self._replica.multi_get(chosen)), strict=False))
+            found = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
             fresh.difference_update(found)
             keys, records = [key for key in found if found[key]], list(filter(None, found.values()))
             if keys:
@@ -210,27 +219,27 @@ class HandOff:
             self._replica.forget(keys, records)
             self._background.has_written = True
 
-    def _hand_over(self, head: bytes) -> Generator[Ask | None, bytes, None]:
+    def _hand_over(self, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
         """Send a partition's records to the owners that lack them, and remove the records once all owners have them.
 
         Reachable owners receive most writes directly. While another owner is unreachable, full resends to them
         therefore use exponential backoff.
         """
-        taker = self._takers.get(head)
+        taker = self._targets.get(head)
         if taker is not None:
             move = self._topology.state.moves.get(partition_of_key(head))
-            if move is not None and move.giver == self._me:
+            if move is not None and move.source == self._me:
                 # The target is still comparing with this replica and would send back any records removed here.
                 return
-            yield from self._give_up(head, taker)
-        if head not in self._given:
+            yield from self._release_moved(head, taker)
+        if head not in self._delivered_to:
             # No records remain, or the partition has moved or will move back to this node.
             return
         owners = self._owners[head]
-        if head in self._replica.changes.written and self._now >= self._next.get(head, _AT_ONCE)[0]:
+        if head in self._replica.changes.written and self._now >= self._resend_backoff.get(head, _NO_BACKOFF)[0]:
             self._replica.changes.written.discard(head)
-            self._given[head] = 0
-        given = self._given[head]
+            self._delivered_to[head] = 0
+        given = self._delivered_to[head]
         receivers = [owner for owner in owners if self._links.reachable() >> owner & 1 and not given >> owner & 1]
         if given and not receivers:
             return
@@ -239,7 +248,7 @@ class HandOff:
         start, is_empty = head, True
         while pairs := list(islice(self._replica.scan(start, head + AFTER_ALL), _BATCH_KEYS)):
             is_empty = False
-            records = [record for record in that_fit([record for _, record in pairs]) if record is not None]
+            records = [record for record in fitting_prefix([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]
             yield from write_to(receivers, keys, records)
             self._metrics.hint_replays_total += len(keys) * len(receivers)
@@ -254,13 +263,13 @@ class HandOff:
             if self._owners.get(head) != owners:
                 return
         if is_empty:
-            del self._given[head]
+            del self._delivered_to[head]
         elif is_everywhere:
             # Records that were written in the meantime remain, so another pass is needed.
-            self._given[head], self._is_due = 0, True
-            self._next.pop(head, None)
+            self._delivered_to[head], self._is_due = 0, True
+            self._resend_backoff.pop(head, None)
         else:
-            self._given[head] = have_it
+            self._delivered_to[head] = have_it
             # A link change since this pass began has reset the backoff.
-            pause = min(self._next.get(head, _AT_ONCE)[1] * 2, _LONGEST_PAUSE_SECONDS)
-            self._next[head] = self._now + pause, pause
+            pause = min(self._resend_backoff.get(head, _NO_BACKOFF)[1] * 2, _LONGEST_PAUSE_SECONDS)
+            self._resend_backoff[head] = self._now + pause, pause

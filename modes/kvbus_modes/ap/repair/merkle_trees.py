@@ -13,26 +13,26 @@ from kvbus.core.keyspace import ENGINE_HEAD_BYTES
 from kvbus.core.merkle import Tree
 from kvbus.errors import CorruptionError
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.replica.tree_changes import FollowedTree
-from kvbus_modes.ap.versions.expiry import first_death
+from kvbus_modes.ap.replica.tree_changes import TrackedTree
+from kvbus_modes.ap.versions.expiry import earliest_dead_since
 
 DAMAGED = (1 << 64) - 1
 """The placeholder for the root of a replica that cannot be read."""
-OLD_SECONDS = 6 * 3600.0
+MAX_AGE_SECONDS = 6 * 3600.0
 """The age at which a tree expires."""
 _SLICE_KEYS = 256
 """The number of records read in one time slice, which takes about a millisecond."""
-_FILLING_SLICES = 4
+_REBUILD_SLICES = 4
 """The factor by which a time slice grows during a rebuild. The node then serves no reads but still coordinates."""
 _SCAN_WORK = 8
 """The cost of starting a scan, in records."""
 _RENEWED_KEYS_A_SECOND = 4000
 """The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
-_MOST_TREES = 1024
+_MAX_TREES = 1024
 """The most trees that are kept in memory, at 8 KiB each. Evicted trees are built again on demand."""
 
 
-class Trees:
+class MerkleTrees:
     """Builds Merkle trees and scans the local replica for anti-entropy and tombstone garbage collection.
 
     The generators yield None to end a time slice.
@@ -42,13 +42,13 @@ class Trees:
         self._replica = replica
         self._changes = replica.changes
         # By partition, the earliest time (Unix ms) at which a record read so far was deleted or expires.
-        self.first_death: dict[bytes, float] = {}
+        self.earliest_expiry: dict[bytes, float] = {}
         # The number of records read in the current time slice.
         self._read_since = 0
         self._now = 0.0
         self._renewable = 0.0
 
-    def renew_old(self, now: float) -> None:
+    def expire_old(self, now: float) -> None:
         """Discard expired trees, oldest first and at a limited rate."""
         self._renewable = min(self._renewable, 0.0) + (now - self._now) * _RENEWED_KEYS_A_SECOND
         self._now = now
@@ -57,7 +57,7 @@ class Trees:
         followed = self._changes.followed
         while followed and self._renewable > 0:
             head, oldest = next(iter(followed.items()))
-            if now - oldest.begun_at < OLD_SECONDS:
+            if now - oldest.begun_at < MAX_AGE_SECONDS:
                 return
             self._renewable -= oldest.tree.keys
             self._changes.forget(head)
@@ -87,11 +87,11 @@ class Trees:
             changes.drop(key for key, _ in pairs)
             partition.tree.add(pairs)
             partition.reached = partition.end if len(pairs) < _SLICE_KEYS else pairs[-1][0] + b"\0"
-            self._note_deaths(head, pairs)
-            if self._is_turn_over(len(pairs) + _SCAN_WORK):
+            self._note_expiries(head, pairs)
+            if self._should_yield(len(pairs) + _SCAN_WORK):
                 yield None
         for _ in range(0, len(changes.noted), _SLICE_KEYS):
-            if self._is_turn_over(self._catch_up()):
+            if self._should_yield(self._catch_up()):
                 yield None
         return partition.tree
 
@@ -105,36 +105,36 @@ class Trees:
         while True:
             pairs = self._replica.slice(start, _SLICE_KEYS)
             take(pairs)
-            if self._is_turn_over(len(pairs) + _SCAN_WORK):
+            if self._should_yield(len(pairs) + _SCAN_WORK):
                 yield None
             if len(pairs) < _SLICE_KEYS:
                 return
             start = pairs[-1][0] + b"\0"
 
-    def read_deaths(
+    def read_with_expiry(
         self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]
     ) -> Generator[None, bytes, None]:
         """Scan like :meth:`read` and recompute ``earliest_expiry``, since the earliest records may have been
         removed.
         """
-        before, self.first_death[head] = self.first_death.get(head, inf), inf
+        before, self.earliest_expiry[head] = self.earliest_expiry.get(head, inf), inf
 
         def note(pairs: list[tuple[bytes, bytes]]) -> None:
-            self._note_deaths(head, pairs)
+            self._note_expiries(head, pairs)
             take(pairs)
 
         try:
             yield from self.read(head, note)
         except CorruptionError:
-            self.first_death[head] = min(before, self.first_death[head])
+            self.earliest_expiry[head] = min(before, self.earliest_expiry[head])
             raise
 
-    def _begin(self, head: bytes) -> FollowedTree:
+    def _begin(self, head: bytes) -> TrackedTree:
         followed = self._changes.followed
-        while len(followed) >= _MOST_TREES:
+        while len(followed) >= _MAX_TREES:
             self._changes.forget(next(iter(followed)))
-        self.first_death.pop(head, None)
-        partition = followed[head] = FollowedTree(head, self._now)
+        self.earliest_expiry.pop(head, None)
+        partition = followed[head] = TrackedTree(head, self._now)
         return partition
 
     def _catch_up(self) -> int:
@@ -147,15 +147,15 @@ class Trees:
             if head in self._changes.followed:
                 self._changes.followed[head].tree.replace(key, old, new)
                 if new is not None:
-                    self._note_deaths(head, [(key, new)])
+                    self._note_expiries(head, [(key, new)])
         return _SLICE_KEYS if noted else 0
 
-    def _note_deaths(self, head: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        self.first_death[head] = min(first_death(pairs), self.first_death.get(head, inf))
+    def _note_expiries(self, head: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        self.earliest_expiry[head] = min(earliest_dead_since(pairs), self.earliest_expiry.get(head, inf))
 
-    def _is_turn_over(self, count: int) -> bool:
+    def _should_yield(self, count: int) -> bool:
         self._read_since += count
-        if self._read_since < _SLICE_KEYS * (_FILLING_SLICES if self._replica.is_filling else 1):
+        if self._read_since < _SLICE_KEYS * (_REBUILD_SLICES if self._replica.is_filling else 1):
             return False
         self._read_since = 0
         return True

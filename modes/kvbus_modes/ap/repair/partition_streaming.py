@@ -13,20 +13,20 @@ from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.merkle import Tree
 from kvbus.core.metrics import Metrics
 from kvbus.errors import CorruptionError
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
-from kvbus_modes.ap.repair.background import Ask, UnreadableThere
+from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable
 from kvbus_modes.ap.replica.store import Replica
 
 _BATCH_KEYS = 256
 """The number of records in one WRITE, which is about a millisecond of work for each of the two nodes."""
 _FEW_KEYS = 512
-_BATCHES_UNDER_WAY = 8
+_BATCHES_IN_FLIGHT = 8
 """The sender waits for an acknowledgement after this many frames."""
 
 
-def has_few(replica: Replica, head: bytes) -> bool:
+def is_nearly_empty(replica: Replica, head: bytes) -> bool:
     """Return whether the local replica is so small that streaming the partition is cheaper than reconciling it.
 
     Raises:
@@ -35,16 +35,18 @@ def has_few(replica: Replica, head: bytes) -> bool:
     return len(list(islice(replica.scan(head, head + AFTER_ALL), _FEW_KEYS))) < _FEW_KEYS
 
 
-def receive(keyspace: Keyspace, partition: int) -> Generator[Ask | None, bytes, None]:
+def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, None]:
     """Ask the peer to stream all its records of a partition.
 
     Raises:
         PeerCannotServe: Part of the peer's replica is corrupt, or this node's disk is full.
     """
-    yield Ask(frames.BUCKETS, keyspace.space, frames.partition_payload(partition, 0, Tree().sums))
+    yield PeerRequest(frames.BUCKETS, keyspace.space, frames.partition_payload(partition, 0, Tree().sums))
 
 
-def give(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> Generator[Ask | None, bytes, None]:
+def send_partition(
+    replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int
+) -> Generator[PeerRequest | None, bytes, None]:
     """Send the peer all records whose keys begin with ``head``. A non-zero ``frame_bytes`` limits the frame size.
 
     Raises:
@@ -52,23 +54,27 @@ def give(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> G
         PeerCannotServe: The peer does not store the records.
     """
     try:
-        yield from _give_intact(replica, head, metrics, frame_bytes)
+        yield from _send_intact(replica, head, metrics, frame_bytes)
     except CorruptionError:
         # The transfer restarts, because the peer cannot verify by comparison that it stored the earlier frames.
         yield from send_readable(replica, head, [None], frame_bytes)
         raise
 
 
-def _give_intact(replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int) -> Generator[Ask, bytes, None]:
+def _send_intact(
+    replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int
+) -> Generator[PeerRequest, bytes, None]:
     start, turns, count = head, 0, _BATCH_KEYS
     while pairs := replica.slice(start, count):
         turns += 1
-        records = [record for record in that_fit([record for _, record in pairs], frame_bytes) if record is not None]
+        records = [
+            record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record is not None
+        ]
         keys = [key for key, _ in pairs[: len(records)]]
         metrics.merkle_keys_repaired_total += len(keys)
-        waits = not turns % _BATCHES_UNDER_WAY or len(pairs) < count
+        waits = not turns % _BATCHES_IN_FLIGHT or len(pairs) < count
         count = min(_BATCH_KEYS, 2 * len(keys))
-        refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
+        refused = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
         if waits and int.from_bytes(refused[:4], "little") == len(keys):
-            raise UnreadableThere
+            raise PeerCannotServe
         start = keys[-1] + b"\0"

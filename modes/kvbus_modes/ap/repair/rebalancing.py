@@ -25,13 +25,13 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import giver_of, wanted
+from kvbus.core.topology.changes import partitions_to_copy, source_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, NAME_BYTES, numbers
-from kvbus_modes.ap.repair.background import Ask, Background, CorruptThere, UnreadableThere, Work
-from kvbus_modes.ap.repair.hinted_handoff import HandOff
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, PeerRequest, Work
+from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.repair.partition_streaming import receive
 from kvbus_modes.ap.replica.ownership import Ownership
 
@@ -53,7 +53,7 @@ class _Progress:
     was_corrupt_here: bool = False
 
 
-class Moving:
+class Rebalancer:
     """Tracks the partitions that this node has copied, and the peers that must still send data for a takeover."""
 
     def __init__(
@@ -62,9 +62,9 @@ class Moving:
         keyspaces: Mapping[str, Keyspace],
         ownership: Ownership,
         links: Links,
-        background: Background,
+        background: BackgroundTasks,
         anti_entropy: AntiEntropy,
-        hand_off: HandOff,
+        hand_off: HintedHandoff,
     ) -> None:
         self._topology = topology
         self._keyspaces = keyspaces
@@ -79,7 +79,7 @@ class Moving:
 
     def begin(self, out: Effects) -> None:
         """Start or resume all moves to this node."""
-        lacks, coming = self._ownership.lacks, wanted(self._topology.state, self._me)
+        lacks, coming = self._ownership.pending_takeovers, partitions_to_copy(self._topology.state, self._me)
         # Cancelled moves are forgotten, because their copied records will be removed.
         self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *coming)}
         self.copied.intersection_update(self._progress)
@@ -89,7 +89,7 @@ class Moving:
             self._end_if_heard(partition)
         for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
             self._start(_TAKE_OVER, peer, self._take_over(peer), out)
-        givers = dict.fromkeys(self._giver(partition) for partition in coming if partition not in self.copied)
+        givers = dict.fromkeys(self._copy_source(partition) for partition in coming if partition not in self.copied)
         for peer in sorted(giver for giver in givers if giver is not None):
             self._start(_COPY, peer, self._copy(peer), out)
         if any(progress.is_corrupt_here for progress in self._progress.values()):
@@ -105,14 +105,14 @@ class Moving:
 
     def _sources(self, partition: int) -> list[NodeIndex]:
         """Return the peers to reconcile with before this node counts as a replica of the partition."""
-        giver, heard = self._ownership.lacks.get(partition), self._progress[partition].heard
+        giver, heard = self._ownership.pending_takeovers.get(partition), self._progress[partition].heard
         if giver is not None and giver not in heard:
             return [giver]
         return [owner for owner in self._other_owners(partition) if owner not in heard]
 
-    def _giver(self, partition: int) -> NodeIndex | None:
+    def _copy_source(self, partition: int) -> NodeIndex | None:
         """Return the node to copy from, which is the source, or another owner if the source is corrupt or lost."""
-        giver, corrupt = giver_of(self._topology.state, partition), self._progress[partition].corrupt_peers
+        giver, corrupt = source_of(self._topology.state, partition), self._progress[partition].corrupt_peers
         if giver is not None and giver not in corrupt:
             return giver
         reachable = self._links.reachable()
@@ -123,16 +123,21 @@ class Moving:
         return intact[0] if intact else None
 
     def _copy(self, peer: NodeIndex) -> Work:
-        for partition in wanted(self._topology.state, self._me):
+        for partition in partitions_to_copy(self._topology.state, self._me):
             progress = self._progress.get(partition)
-            if not progress or progress.is_corrupt_here or partition in self.copied or self._giver(partition) != peer:
+            if (
+                not progress
+                or progress.is_corrupt_here
+                or partition in self.copied
+                or self._copy_source(partition) != peer
+            ):
                 continue
             try:
                 for keyspace in list(self._keyspaces.values()):
-                    name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
+                    name = yield PeerRequest(CHANGED, keyspace.space, numbers([partition]))
                     yield from self._anti_entropy.copy(keyspace, partition)
                     progress.lists[peer, keyspace.space] = name
-            except CorruptThere:
+            except PeerCorrupt:
                 progress.corrupt_peers.add(peer)
             except CorruptionError:
                 self._start_over(partition, is_corrupt_here=True)
@@ -142,26 +147,26 @@ class Moving:
         return b""
 
     def _take_over(self, peer: NodeIndex) -> Work:
-        for partition in list(self._ownership.lacks):
-            if partition not in self._ownership.lacks or peer not in self._sources(partition):
+        for partition in list(self._ownership.pending_takeovers):
+            if partition not in self._ownership.pending_takeovers or peer not in self._sources(partition):
                 continue
             progress = self._progress[partition]
             if progress.is_corrupt_here:
                 continue
             try:
-                is_whole = yield from self._get_rest(peer, partition, progress)
+                is_whole = yield from self._fetch_remaining(peer, partition, progress)
             except CorruptionError:
                 self._start_over(partition, is_corrupt_here=True)
                 continue
             if self._progress.get(partition) is progress:
                 progress.heard.add(peer)
                 is_enough = is_whole and not progress.was_corrupt_here
-                self._end_if_heard(partition, is_enough and self._ownership.lacks.get(partition) == peer)
+                self._end_if_heard(partition, is_enough and self._ownership.pending_takeovers.get(partition) == peer)
         return b""
 
     def _end_if_heard(self, partition: int, has_all: bool = False) -> None:
         progress = self._progress[partition]
-        if partition not in self._ownership.lacks or progress.is_corrupt_here:
+        if partition not in self._ownership.pending_takeovers or progress.is_corrupt_here:
             return
         if not has_all and self._sources(partition):
             return
@@ -169,11 +174,13 @@ class Moving:
             # No intact replica has been copied, so the local replica would report existing keys as absent.
             progress.heard.clear()
             return
-        self._ownership.has_taken(partition)
+        self._ownership.finish_takeover(partition)
         self.copied.discard(partition)
         del self._progress[partition]
 
-    def _get_rest(self, peer: NodeIndex, partition: int, progress: _Progress) -> Generator[Ask | None, bytes, bool]:
+    def _fetch_remaining(
+        self, peer: NodeIndex, partition: int, progress: _Progress
+    ) -> Generator[PeerRequest | None, bytes, bool]:
         """Fetch the records that the local replica lacks from ``peer``.
 
         Return whether the peer's replica is complete.
@@ -181,19 +188,19 @@ class Moving:
         is_whole = True
         progress.corrupt_peers.discard(peer)
         for keyspace in list(self._keyspaces.values()):
-            name = yield Ask(CHANGED, keyspace.space, numbers([partition]))
+            name = yield PeerRequest(CHANGED, keyspace.space, numbers([partition]))
             is_whole = is_whole and name[NAME_BYTES:] != LACKS
             if name == progress.lists.get((peer, keyspace.space)):
                 continue
             try:
-                yield from self._anti_entropy.level(keyspace, partition)
-            except CorruptThere:
+                yield from self._anti_entropy.reconcile(keyspace, partition)
+            except PeerCorrupt:
                 is_whole = False
                 progress.corrupt_peers.add(peer)
-                with suppress(CorruptThere):
+                with suppress(PeerCorrupt):
                     # A corrupt replica cannot be compared, but it sends all records that it can read.
                     yield from receive(keyspace, partition)
-                    yield from self._anti_entropy.level(keyspace, partition)
+                    yield from self._anti_entropy.reconcile(keyspace, partition)
         return is_whole
 
     def _start_over(self, partition: int, *, is_corrupt_here: bool) -> None:
@@ -204,7 +211,7 @@ class Moving:
     def _discard(self) -> Work:
         """Drop the corrupt replicas. They may hold hints or new writes, so other nodes receive their records first."""
         for partition in [partition for partition, progress in self._progress.items() if progress.is_corrupt_here]:
-            with suppress(ReadOnly, UnreadableThere):
+            with suppress(ReadOnly, PeerCannotServe):
                 for keyspace in list(self._keyspaces.values()):
                     if partition not in self._progress:
                         break

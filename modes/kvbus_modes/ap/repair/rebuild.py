@@ -15,13 +15,13 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.ap.repair.background import Ask, Background, UnreadableThere
-from kvbus_modes.ap.repair.merkle_trees import Trees
-from kvbus_modes.ap.repair.partition_streaming import has_few, receive
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest
+from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
+from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive
 from kvbus_modes.ap.replica.store import Replica
 
 
-class Filling:
+class Rebuild:
     """Tracks the peer that streams each partition, and the peers with which each replica has been compared.
 
     ``shared`` maps each peer to the partitions that both nodes own. ``exchange`` is the name of the background task
@@ -33,8 +33,8 @@ class Filling:
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
-        trees: Trees,
-        background: Background,
+        trees: MerkleTrees,
+        background: BackgroundTasks,
         shared: Mapping[NodeIndex, Sequence[int]],
         exchange: str,
     ) -> None:
@@ -68,14 +68,14 @@ class Filling:
         """Apply a newer topology, which may have different keyspaces and owners."""
         self._awaited = None
 
-    def complete_at(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
+    def comparable_heads(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
         """Return the key prefixes of the shared partitions for which a comparison with ``peer`` counts.
 
         A comparison does not count while the peer is a rebalancing target, because the source may hold writes that the
         peer lacks.
         """
         moves = self._context.topology.state.moves
-        pending = {partition for partition, move in moves.items() if move.taker == peer and move.giver is not None}
+        pending = {partition for partition, move in moves.items() if move.target == peer and move.source is not None}
         return [keyspace.engine_head(partition) for partition in self._shared.get(peer, ()) if partition not in pending]
 
     def compared(self, peer: NodeIndex, heads: Sequence[bytes]) -> None:
@@ -84,7 +84,7 @@ class Filling:
             self._compared[head] = self._compared.get(head, 0) | 1 << peer
         self._awaited = None
 
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether every replica that this node owns under the current topology has been rebuilt."""
         if not self._context.has_current_topology():
             return False
@@ -108,11 +108,11 @@ class Filling:
                         self._rebuilt.add(head)
         return awaited
 
-    def take_from(self, peer: NodeIndex, keyspace: Keyspace) -> Generator[Ask | None, bytes, None]:
+    def stream_from(self, peer: NodeIndex, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, None]:
         """Stream the partitions that no other peer is sending from ``peer``, and wait until all streams finish."""
         if peer not in self._shared:
             # The peer has left the cluster since this exchange began.
-            raise UnreadableThere
+            raise PeerCannotServe
         self._sources.add(peer)
         # An earlier request to this peer may have been lost with its link.
         self._source = {head: source for head, source in self._source.items() if source != peer}
@@ -121,8 +121,8 @@ class Filling:
         for partition in (*partitions[first:], *partitions[:first]):
             head = keyspace.engine_head(partition)
             # Corruption on either node is left for the comparison to handle.
-            with suppress(CorruptionError, UnreadableThere):
-                if head not in self._source and has_few(self._replica, head):
+            with suppress(CorruptionError, PeerCannotServe):
+                if head not in self._source and is_nearly_empty(self._replica, head):
                     self._source[head] = peer
                     # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
                     self._replica.changes.forget(head)
@@ -131,9 +131,9 @@ class Filling:
             if self._source.get(head) == peer:
                 self._source[head] = None
         self._sources.discard(peer)
-        yield from self.pause()
+        yield from self.wait_for_streams()
 
-    def pause(self) -> Generator[Ask | None, bytes, None]:
+    def wait_for_streams(self) -> Generator[PeerRequest | None, bytes, None]:
         """Wait while partitions are being streamed to this node, because a comparison would transfer them twice."""
         while self._sources & self._background.peers(self._exchange):
             yield None

@@ -8,8 +8,8 @@ from itertools import count, islice
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, that_fit, write_payload
-from kvbus_modes.ap.repair.background import Ask, UnreadableThere
+from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
+from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.replica.store import Replica
 
 _BATCH_KEYS = 128
@@ -20,7 +20,7 @@ _EXTRA_KEY_BYTES = 32
 
 def send_readable(
     replica: Replica, head: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
-) -> Generator[Ask | None, bytes, None]:
+) -> Generator[PeerRequest | None, bytes, None]:
     """Send the readable records of the partition ``head``. A receiver of None stands for the task's own peer.
 
     Raises:
@@ -30,7 +30,7 @@ def send_readable(
     while start is not None:
         pairs, is_corrupt = _read(replica, head, start, _BATCH_KEYS)
         if pairs:
-            records = [record for record in that_fit([record for _, record in pairs], frame_bytes) if record]
+            records = [record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record]
             keys = [key for key, _ in pairs[: len(records)]]
             yield from write_to(receivers, keys, records)
             yield None
@@ -41,16 +41,16 @@ def send_readable(
 
 def write_to(
     receivers: Sequence[NodeIndex | None], keys: list[bytes], records: list[bytes]
-) -> Generator[Ask, bytes, None]:
+) -> Generator[PeerRequest, bytes, None]:
     """Write records to each receiver and wait for its acknowledgement.
 
     Raises:
         PeerCannotServe: A receiver did not store a record.
     """
     for receiver in receivers:
-        refused = yield Ask(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
+        refused = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
         if any(refused[:4]):
-            raise UnreadableThere
+            raise PeerCannotServe
 
 
 def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:

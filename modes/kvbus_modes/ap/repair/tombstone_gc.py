@@ -27,8 +27,8 @@ from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
-from kvbus_modes.ap.repair.background import Ask, Background, Work
-from kvbus_modes.ap.repair.delivery_tracking import Deliveries
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerRequest, Work
+from kvbus_modes.ap.repair.delivery_tracking import DeliveryTracker
 from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import dead_since
@@ -37,21 +37,21 @@ COLLECTION_JOB = "collection"
 _LONGEST_PAUSE_SECONDS = 30.0
 _ASKED_KEYS = 256
 """The number of keys in one COLLECT request, which is about 1 ms of work for each member."""
-_MOST_KEYS = 1 << 16
+_MAX_KEYS = 1 << 16
 """The most keys in one collection. The remaining keys wait for a later one."""
 
-Prints = dict[bytes, int]
+Fingerprints = dict[bytes, int]
 """Fingerprints of records by engine key."""
 
 
-class Collection:
+class TombstoneCollector:
     """Runs the collections that this node initiates, and responds to those of other members."""
 
     def __init__(
         self,
         context: ModeContext,
         replica: Replica,
-        background: Background,
+        background: BackgroundTasks,
         anti_entropy: AntiEntropy,
         ownership: Ownership,
         new_batch: Callable[[], BatchId],
@@ -69,18 +69,18 @@ class Collection:
         self.every_seconds = self._pause_seconds / 2
         # The records that all members agreed to in the first round, and the time of the second round. The time is
         # infinity until the second round is scheduled.
-        self._agreed: Prints = {}
-        self._again_at = inf
+        self._agreed: Fingerprints = {}
+        self._second_round_at = inf
         # The time of the next scan for collectable records in partitions that have no other owner.
-        self._look_at = -inf
+        self._next_scan_at = -inf
         # The time of each member's last query. All frames that this node sent before it must be delivered before that
         # member's second round.
         self._asked_at: dict[NodeIndex, float] = {}
-        self._deliveries = Deliveries(
+        self._deliveries = DeliveryTracker(
             background, next(ks.space for ks in context.keyspaces.values() if ks.mode == "ap")
         )
         # The records that all members agreed to in both rounds.
-        self._to_purge: list[Prints] = []
+        self._to_purge: list[Fingerprints] = []
         # The mask of the member whose response is awaited, and the mask of the members that blocked the last attempt.
         self._asked = 0
         self._waits_for = 0
@@ -92,34 +92,34 @@ class Collection:
         if COLLECTION_JOB not in tick.jobs:
             return
         if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
-            self._deliveries.prove(self._others(), tick.now, out)
+            self._deliveries.confirm(self._others(), tick.now, out)
         if self._background.peers(COLLECTION_JOB):
             return
         heads = [] if self._agreed else self._due(tick.wall_ms)
         self._waits_for, self._asked = self._asked, 0
         if not heads and not self._agreed:
             self._waits_for = 0
-            if tick.now >= self._look_at:
-                self._look_at = tick.now + self._context.tombstone_grace_seconds
-                alone = [head for head in sorted(self._replica.changes.written) if self._is_alone(head)]
-                self._begin(self._look(alone), out)
-        elif away := self._away():
+            if tick.now >= self._next_scan_at:
+                self._next_scan_at = tick.now + self._context.tombstone_grace_seconds
+                alone = [head for head in sorted(self._replica.changes.written) if self._is_sole_owner(head)]
+                self._begin(self._update_trees(alone), out)
+        elif away := self._unavailable():
             self._waits_for, self._agreed = away, {}
         elif heads:
-            self._begin(self._ask_first(heads, tick.wall_ms), out)
-            self._again_at = inf
-        elif self._again_at == inf:
-            self._again_at = tick.now + self._pause_seconds
+            self._begin(self._first_round(heads, tick.wall_ms), out)
+            self._second_round_at = inf
+        elif self._second_round_at == inf:
+            self._second_round_at = tick.now + self._pause_seconds
             self._asked_at[self._context.me] = tick.now
-        elif tick.now >= self._again_at and self._has_delivered(self._context.me):
+        elif tick.now >= self._second_round_at and self._has_delivered(self._context.me):
             agreed, self._agreed = self._agreed, {}
-            self._begin(self._ask_again(agreed), out)
+            self._begin(self._second_round(agreed), out)
 
     def proceed(self, out: Effects) -> None:
         """Purge the records that were agreed on in both rounds, on all members."""
         while self._to_purge:
             agreed = self._to_purge.pop()
-            frame = self._head(frames.PURGE, self._new_batch()) + frames.prints_payload(agreed)
+            frame = self._head(frames.PURGE, self._new_batch()) + frames.fingerprints_payload(agreed)
             for peer in self._others():
                 out.send_peer(peer, frame)
             self._purge(agreed, out)
@@ -133,7 +133,7 @@ class Collection:
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        prints = frames.read_prints(frame)
+        prints = frames.read_fingerprints(frame)
         if head.kind == frames.PURGE:
             if head.epoch == self._context.topology.epoch:
                 # Under a different epoch, a member may have joined that was not asked.
@@ -143,7 +143,7 @@ class Collection:
         if prints:
             self._asked_at[peer] = tick.now
         is_same = head.epoch == self._context.topology.epoch
-        if damage or self._ownership.lacks or not is_same or not (prints or self._has_delivered(peer)):
+        if damage or self._ownership.pending_takeovers or not is_same or not (prints or self._has_delivered(peer)):
             out.send_peer(peer, self._head(frames.ANSWER, head.batch, frames.CANNOT_READ))
             return
         latest = tick.wall_ms - self._grace_ms
@@ -166,7 +166,7 @@ class Collection:
         A record is collectable if it was deleted or expired no later than the cut-off time.
         """
         found: list[tuple[bytes, float]] = []
-        for head, first in self._trees.first_death.items():
+        for head, first in self._trees.earliest_expiry.items():
             owners = self._owners(head)
             if self._context.me in owners:
                 latest = wall_ms - self._grace_ms * (1 + owners.index(self._context.me))
@@ -177,10 +177,10 @@ class Collection:
     def _owners(self, head: bytes) -> Sequence[NodeIndex]:
         return self._context.topology.owners[partition_of_key(head)]
 
-    def _is_alone(self, head: bytes) -> bool:
+    def _is_sole_owner(self, head: bytes) -> bool:
         return list(self._owners(head)) == [self._context.me]
 
-    def _away(self) -> int:
+    def _unavailable(self) -> int:
         """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
         away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
         return away | self._replica.is_filling << self._context.me
@@ -191,32 +191,32 @@ class Collection:
     def _begin(self, work: Work, out: Effects) -> None:
         self._background.begin(COLLECTION_JOB, self._context.me, work, out, urgent=False)
 
-    def _look(self, heads: Sequence[bytes]) -> Work:
+    def _update_trees(self, heads: Sequence[bytes]) -> Work:
         """Update the trees of partitions that have no other owner. Anti-entropy does this for all other partitions."""
         for head in heads:
             yield from self._trees.tree(head)
         return b""
 
-    def _ask_first(self, heads: Sequence[tuple[bytes, float]], wall_ms: int) -> Work:
-        found: Prints = {}
+    def _first_round(self, heads: Sequence[tuple[bytes, float]], wall_ms: int) -> Work:
+        found: Fingerprints = {}
         epoch = self._epoch
         for head, latest in heads:
-            if self._is_alone(head):
-                yield from self._look([head])
-            if len(found) < _MOST_KEYS:
-                yield from self._trees.read_deaths(head, partial(_choose, found, latest))
-        agreed: Prints = {}
+            if self._is_sole_owner(head):
+                yield from self._update_trees([head])
+            if len(found) < _MAX_KEYS:
+                yield from self._trees.read_with_expiry(head, partial(_choose, found, latest))
+        agreed: Fingerprints = {}
         for part in _parts(found):
             agreed |= yield from self._ask(part)
             yield None
         self._agreed = agreed if epoch == self._epoch else {}
         return b""
 
-    def _ask_again(self, found: Prints) -> Work:
+    def _second_round(self, found: Fingerprints) -> Work:
         epoch = self._epoch
         for peer in self._others():
             self._asked = 1 << peer
-            yield Ask(frames.COLLECT, 0, frames.prints_payload({}), peer)
+            yield PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload({}), peer)
         for part in _parts(found):
             agreed = yield from self._ask(part)
             if agreed and epoch == self._context.topology.epoch:
@@ -224,17 +224,17 @@ class Collection:
             yield None
         return b""
 
-    def _ask(self, prints: Prints) -> Generator[Ask | None, bytes, Prints]:
+    def _ask(self, prints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
         """Return the entries of ``prints`` that every other member agrees to remove."""
         for peer in self._others():
             if prints:
                 self._asked = 1 << peer
-                answer = yield Ask(frames.COLLECT, 0, frames.prints_payload(prints), peer)
+                answer = yield PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(prints), peer)
                 prints = {key: asked for (key, asked), agrees in zip(prints.items(), answer, strict=False) if agrees}
         self._asked = 0
         return prints
 
-    def _purge(self, prints: Prints, out: Effects) -> None:
+    def _purge(self, prints: Fingerprints, out: Effects) -> None:
         """Remove the keys whose records have not changed."""
         found = {
             key: record
@@ -250,13 +250,13 @@ class Collection:
         return pack_head(kind, space=0, batch=batch, epoch=self._context.topology.epoch, flags=flags)
 
 
-def _choose(found: Prints, latest: float, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+def _choose(found: Fingerprints, latest: float, pairs: Sequence[tuple[bytes, bytes]]) -> None:
     """Add the records that were deleted or expired no later than ``latest`` to ``found``, until it is full."""
     for key, record in pairs:
-        if dead_since(record) <= latest and len(found) < _MOST_KEYS:
+        if dead_since(record) <= latest and len(found) < _MAX_KEYS:
             found[key] = fingerprint(key, record)
 
 
-def _parts(prints: Prints) -> list[Prints]:
+def _parts(prints: Fingerprints) -> list[Fingerprints]:
     items = list(prints.items())
     return [dict(items[at : at + _ASKED_KEYS]) for at in range(0, len(items), _ASKED_KEYS)]

@@ -33,17 +33,17 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import PeerProtocolError, ReadOnly
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import LOOK_SECONDS, Alarm, on_grid
-from kvbus_modes.ap.frames import DAMAGED, READ, REPAIR
+from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
+from kvbus_modes.ap.frames import READ, REPAIR, UNREADABLE
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import removes_nothing
 from kvbus_modes.ap.versions.siblings import EpochLease, merge
 
 REPAIR_SECONDS = 1.0
 """The timeout of a repair."""
 _DEADLINE_SHARE = 0.5
-_MOST_WANTED = 1024
+_MAX_QUEUED = 1024
 _KEYS_AT_ONCE = 64
 
 Repaired = Callable[[Mapping[bytes, None] | None, float, Effects], None]
@@ -80,7 +80,7 @@ class Repair:
         """Return the keys of this round."""
         return self.keys[:_KEYS_AT_ONCE]
 
-    def part(self) -> tuple[list[bytes], list[bytes], int]:
+    def merge_responses(self) -> tuple[list[bytes], list[bytes], int]:
         """Return the keys that can be repaired, their merged records and the number of keys that this round covers.
 
         A response may be truncated if its records did not all fit in one frame.
@@ -91,7 +91,7 @@ class Repair:
         merged: dict[bytes, bytes] = {}
         columns = self.found.values()
         for key, records in zip(self.keys, zip(*columns, strict=False), strict=False):
-            if DAMAGED in records:
+            if UNREADABLE in records:
                 self.lost[key] = None
             if any(records) and (key in self.anew or key not in self.lost):
                 merged[key] = reduce(merge, filter(None, records))
@@ -128,8 +128,8 @@ class Repairs:
     def after_read(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
         """Queue a background repair for each of ``keys`` that a read's ``records`` mark as corrupt."""
         for key, record in zip(keys, records, strict=True):
-            if record == DAMAGED:
-                self._want(key, False)
+            if record == UNREADABLE:
+                self._enqueue(key, False)
 
     def after_write(self, keys: Sequence[bytes], records: Sequence[bytes], saw_nothing: bool) -> None:
         """Queue a background repair of ``keys``, for which a WRITE of ``records`` was rejected.
@@ -137,7 +137,7 @@ class Repairs:
         ``saw_nothing`` is true if all records are deletes with an empty context.
         """
         for key, record in zip(keys, records, strict=True):
-            self._want(key, not saw_nothing and not removes_nothing(record))
+            self._enqueue(key, not saw_nothing and not removes_nothing(record))
 
     def before_write(self, located: Located, then: Repaired, now: float, out: Effects) -> None:
         """Repair the keys of puts or deletes, and then call ``then``.
@@ -184,8 +184,8 @@ class Repairs:
             return
         self._links.settled(node)
         repair.awaited &= ~(1 << node)
-        if not 0 < len(records) <= len(repair.asked()) or not all_sound(filter(None, records)):
-            self._end(repair, False, now, out)
+        if not 0 < len(records) <= len(repair.asked()) or not all_valid(filter(None, records)):
+            self._finish(repair, False, now, out)
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
         repair.found[node] = records
         if not repair.awaited:
@@ -199,20 +199,20 @@ class Repairs:
             # A lost link has no outstanding requests, and requests sent on it later must not be cancelled.
             repair.awaited &= ~lost
         for repair in failed:
-            self._end(repair, False, now, out)
+            self._finish(repair, False, now, out)
 
     def sweep(self, now: float, out: Effects) -> None:
         """Fail the repairs that have timed out or are waiting for an unresponsive node."""
         responsive = self._links.responsive(now)
         for repair in list(self.open.values()):
             if now >= repair.until or repair.awaited & ~responsive:
-                self._end(repair, False, now, out)
+                self._finish(repair, False, now, out)
             else:
-                self._alarm.by(on_grid(repair.until, LOOK_SECONDS))
+                self._alarm.wake_by(round_up_to(repair.until, SWEEP_SECONDS))
 
-    def _want(self, key: bytes, anew: bool) -> None:
+    def _enqueue(self, key: bytes, anew: bool) -> None:
         # A key that does not fit in the queue is repaired only when it is accessed again.
-        if len(self._wanted) < _MOST_WANTED or key in self._wanted:
+        if len(self._wanted) < _MAX_QUEUED or key in self._wanted:
             self._wanted[key] = anew or self._wanted.get(key, False)
 
     def _replicas_of(self, key: bytes) -> ReplicaSet:
@@ -222,11 +222,11 @@ class Repairs:
     def _ask(self, repair: Repair, now: float, out: Effects) -> bool:
         """Request the next keys from all other replicas. If one is unresponsive, fail the repair and return False."""
         if repair.others.mask & ~self._links.responsive(now):
-            self._end(repair, False, now, out)
+            self._finish(repair, False, now, out)
             return False
         repair.id, repair.found, repair.awaited = self._new_batch(), {}, repair.others.mask
         self.open[repair.id] = repair
-        self._alarm.by(on_grid(repair.until, LOOK_SECONDS))
+        self._alarm.wake_by(round_up_to(repair.until, SWEEP_SECONDS))
         head = pack_head(READ, space=0, batch=repair.id, epoch=self._topology.epoch, flags=REPAIR)
         frame = head + pack_column(repair.asked())
         for node in repair.others.nodes:
@@ -237,10 +237,10 @@ class Repairs:
     def _store(self, repair: Repair, now: float, out: Effects) -> None:
         """Store the merged records of this round, and request the remaining keys."""
         try:
-            keys, records, count = repair.part()
+            keys, records, count = repair.merge_responses()
             self._replica.repair(keys, records, out)
         except (ReadOnly, ValueError):
-            self._end(repair, False, now, out)
+            self._finish(repair, False, now, out)
             return
         if any(map(self._lease.continues, records)):
             # Versions of this lease that only the corrupt record held may be lost. Their dots must not be reused.
@@ -251,9 +251,9 @@ class Repairs:
         if repair.keys:
             self._ask(repair, now, out)
         else:
-            self._end(repair, True, now, out)
+            self._finish(repair, True, now, out)
 
-    def _end(self, repair: Repair, is_whole: bool, now: float, out: Effects) -> None:
+    def _finish(self, repair: Repair, is_whole: bool, now: float, out: Effects) -> None:
         self.open.pop(repair.id, None)
         for node in repair.others.nodes:
             if repair.awaited >> node & 1:

@@ -12,7 +12,7 @@ from zlib import crc32
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.types import NodeIndex
 
-MOST_KEYS = 1 << 16
+MAX_KEYS = 1 << 16
 """The limit on hints per owner."""
 
 
@@ -27,10 +27,10 @@ class Hints:
         for owner in map(NodeIndex, range(owners.bit_length())):
             if owners >> owner & 1:
                 missed = self._missed.setdefault(owner, {})
-                if len(missed) < MOST_KEYS:
+                if len(missed) < MAX_KEYS:
                     missed.update(dict.fromkeys(keys))
 
-    def add_far(self, missed: int, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
+    def add_per_dc(self, missed: int, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
         """Add hints for ``keys`` for the nodes in the mask ``missed``. ``dc`` is the local data centre.
 
         In a remote data centre, only one owner gets a hint for each key, and none does if an owner there received the

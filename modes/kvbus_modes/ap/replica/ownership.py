@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from kvbus.core.keyspace import partition_of_key
 from kvbus.core.topology import Topology
 from kvbus.core.types import Epoch, NodeIndex
-from kvbus_modes.ap.frames import DAMAGED
+from kvbus_modes.ap.frames import UNREADABLE
 
 
 class Ownership:
@@ -35,7 +35,7 @@ class Ownership:
         self._oldest = topology.epoch
         self._since: dict[int, Epoch] = {}
         self._taken: dict[int, Epoch] = {}
-        self.lacks: dict[int, NodeIndex | None] = {}
+        self.pending_takeovers: dict[int, NodeIndex | None] = {}
         self._note_moves()
 
     @property
@@ -50,27 +50,27 @@ class Ownership:
         self._owned = owned
         self._note_moves()
 
-    def has_taken(self, partition: int) -> None:
+    def finish_takeover(self, partition: int) -> None:
         """Start counting as a replica of a partition, now that all data from its previous owner has arrived."""
-        del self.lacks[partition]
+        del self.pending_takeovers[partition]
         self._taken[partition] = self._topology.state.moves[partition].epoch
 
     def refused(self, keys: Sequence[bytes], epoch: int) -> list[int]:
         """Return the indices of the engine keys for which this node is not a replica in topology ``epoch``."""
-        if epoch == self._topology.epoch and not self.lacks:
+        if epoch == self._topology.epoch and not self.pending_takeovers:
             return []
         return [index for index, key in enumerate(keys) if self._refuses(partition_of_key(key), epoch)]
 
-    def refuses_one_of(self, partitions: Iterable[int], epoch: int) -> bool:
+    def refuses_any(self, partitions: Iterable[int], epoch: int) -> bool:
         """Return whether ``partitions`` includes one for which this node is not a replica in topology ``epoch``."""
-        if epoch == self._topology.epoch and not self.lacks:
+        if epoch == self._topology.epoch and not self.pending_takeovers:
             return False
         return any(self._refuses(partition, epoch) for partition in partitions)
 
     def _refuses(self, partition: int, epoch: int) -> bool:
         if not max(self._oldest, self._topology.state.least) <= epoch <= self._topology.epoch:
             return True
-        return partition in self.lacks or epoch < self._since.get(partition, 0)
+        return partition in self.pending_takeovers or epoch < self._since.get(partition, 0)
 
     def _partitions(self) -> set[int]:
         return {partition for partition, owners in enumerate(self._topology.owners) if self._me in owners}
@@ -81,16 +81,16 @@ class Ownership:
         self._taken = {
             each: epoch for each, epoch in self._taken.items() if each in moves and moves[each].epoch == epoch
         }
-        self.lacks = {
-            partition: move.giver
+        self.pending_takeovers = {
+            partition: move.source
             for partition, move in moves.items()
-            if move.taker == self._me and partition not in self._taken
+            if move.target == self._me and partition not in self._taken
         }
 
 
-def without(records: Sequence[bytes | None], indices: Sequence[int]) -> list[bytes | None]:
+def mark_unreadable(records: Sequence[bytes | None], indices: Sequence[int]) -> list[bytes | None]:
     """Return a copy of ``records`` in which those at ``indices`` are marked as unreadable."""
     told = list(records)
     for index in indices:
-        told[index] = DAMAGED
+        told[index] = UNREADABLE
     return told

@@ -13,14 +13,14 @@ from kvbus.wire.cbor import dumps
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.replica.corrupt_records import Repairs
-from kvbus_modes.ap.replica.ownership import Ownership, without
-from kvbus_modes.ap.replica.ranges import CANNOT_SAY, collect, partitions_of
+from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
+from kvbus_modes.ap.replica.ranges import UNREADABLE_RANGE, collect, partitions_of
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.replica.store import Kept, Replica
 from kvbus_modes.ap.versions.record import without_values
 
 
-class Serving:
+class PeerRequestHandler:
     """Handles peer requests. A response is sent only when the data that it reflects is durable."""
 
     def __init__(
@@ -47,8 +47,8 @@ class Serving:
             try:
                 lsn, kept = self._replica.merge_in(keys, records, payload, digest, out)
             except CorruptionError as error:
-                self._replica.met_damage(error, out)
-                lsn, kept, damaged = self._replica.merge_in_rest(keys, records, out)
+                self._replica.report_corruption(error, out)
+                lsn, kept, damaged = self._replica.merge_in_intact(keys, records, out)
                 refused = [keys[index] for index in damaged], [records[index] for index in damaged]
                 self._repairs.after_write(*refused, bool(head.flags & frames.SAW_NOTHING))
         except ReadOnly:
@@ -83,10 +83,10 @@ class Serving:
         if damage and not head.flags & frames.REPAIR:
             self._repairs.after_read(keys, records)
         if refused := self._ownership.refused(keys, head.epoch):
-            records, flags = without(records, refused), flags | frames.MOVES
+            records, flags = mark_unreadable(records, refused), flags | frames.MOVES
         if self._replica.is_filling:
             flags |= frames.MOVES
-        answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.that_fit(records)) + path
+        answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
         self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
 
     def scan(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
@@ -96,12 +96,12 @@ class Serving:
             PeerProtocolError: The frame violates the protocol.
         """
         start, end, prefix, limit = frames.read_scan(frame)
-        is_moving = self._replica.is_filling or self._ownership.refuses_one_of(partitions_of(start, end), head.epoch)
+        is_moving = self._replica.is_filling or self._ownership.refuses_any(partitions_of(start, end), head.epoch)
         try:
-            found = CANNOT_SAY if is_moving else collect(self._replica, start, end, prefix, limit)
+            found = UNREADABLE_RANGE if is_moving else collect(self._replica, start, end, prefix, limit)
         except CorruptionError as error:
-            self._replica.met_damage(error, out)
-            found = CANNOT_SAY
+            self._replica.report_corruption(error, out)
+            found = UNREADABLE_RANGE
         flags = frames.EXHAUSTED if found.exhausted else frames.MOVES if is_moving else 0
         answer = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(found.keys, found.records)
         self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, partition_of_key
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.incoming import all_sound
+from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, spans
 
 ANSWER_WORK = 1024
@@ -29,7 +29,7 @@ class Range(NamedTuple):
     exhausted: bool
     work: int = 0
 
-    def answers(self, start: bytes, end: bytes, prefix: bytes) -> bool:
+    def is_valid_for(self, start: bytes, end: bytes, prefix: bytes) -> bool:
         """Return whether this is a valid response, with ascending keys in the requested range and valid records."""
         keys = self.keys
         if not keys:
@@ -38,10 +38,10 @@ class Range(NamedTuple):
             return False
         if not all(key.startswith(prefix, ENGINE_HEAD_BYTES) for key in keys):
             return False
-        return all(a < b for a, b in pairwise(keys)) and all_sound(self.records)
+        return all(a < b for a, b in pairwise(keys)) and all_valid(self.records)
 
 
-CANNOT_SAY = Range([], [], False)
+UNREADABLE_RANGE = Range([], [], False)
 """The response of a replica that is corrupt, rebuilding or being moved."""
 
 
@@ -53,7 +53,7 @@ def partitions_of(start: bytes, end: bytes) -> range:
 def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int) -> Range:
     """Read up to ``limit`` local records between two engine keys of one space, within the limits of one response."""
     if replica.is_filling:
-        return CANNOT_SAY
+        return UNREADABLE_RANGE
     keys: list[bytes] = []
     records: list[bytes] = []
     size = work = 0

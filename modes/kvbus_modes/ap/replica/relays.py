@@ -45,7 +45,7 @@ class Relays:
         replicas, links = batch.replicas, self._links
         there = batch.awaited & links.responsive(now)
         near = replicas.dc_masks.get(links.dc, 0)
-        if not _is_met_nearby(batch.requirement, near, there):
+        if not _is_met_locally(batch.requirement, near, there):
             return 0
         relays = 0
         for site in replicas.dc_masks.values():
@@ -119,7 +119,7 @@ class Relays:
         body = frame[HEAD_BYTES:]
         if kept:
             _, came = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
-            records = frames.that_fit([kept.get(key, record) for key, record in zip(keys, came, strict=True)])
+            records = frames.fitting_prefix([kept.get(key, record) for key, record in zip(keys, came, strict=True)])
             self._hints.add(others, keys[len(records) :])
             body = frames.NO_DIGEST + frames.write_payload(keys[: len(records)], list(filter(None, records)))
         batch, flags = self._new_batch(), head.flags & frames.SAW_NOTHING
@@ -131,7 +131,7 @@ class Relays:
         return frames.RELAYS
 
 
-def _is_met_nearby(requirement: Requirement, near: int, there: int) -> bool:
+def _is_met_locally(requirement: Requirement, near: int, there: int) -> bool:
     """Return whether the local nodes (mask ``near``) that are responsive (mask ``there``) satisfy the quorum.
 
     The result is False for a strict quorum that remote nodes count towards, because it needs them if a local node fails

@@ -14,15 +14,15 @@ from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus_modes.ap.batch import FILLING
-from kvbus_modes.ap.frames import DAMAGED, NO_DIGEST, judged_digest, write_payload
-from kvbus_modes.ap.replica.tree_changes import Changes
+from kvbus_modes.ap.batch import REBUILDING
+from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
+from kvbus_modes.ap.replica.tree_changes import ChangeTracker
 from kvbus_modes.ap.versions.incoming import accept, check_all
-from kvbus_modes.ap.versions.overwrites import MANY, takes_place
+from kvbus_modes.ap.versions.overwrites import MANY, can_replace
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
-_MOST_TOLD = 1000
+_MAX_LOGGED = 1000
 _MANY_SORTED = 64
 """With at least this many keys, one scan of their range is cheaper than a lookup of each key."""
 
@@ -44,15 +44,15 @@ class Replica:
     ) -> None:
         self._engine = engine
         # The change log for clients that watch keys.
-        self._told = told or ChangeLog()
+        self._change_log = told or ChangeLog()
         self._lease = lease
         self._metrics = metrics
         # The corruption messages that have already been logged, up to a limit.
-        self._told_damage: dict[str, None] = {}
+        self._logged_corruption: dict[str, None] = {}
         self._last_timestamp = 0
-        self.changes = Changes()
+        self.changes = ChangeTracker()
         # The mask of the nodes that this replica has not been compared with since their links recovered.
-        self.unequal = 0
+        self.uncompared = 0
         # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
         self.is_filling = is_filling
         self.multi_get = engine.multi_get
@@ -86,8 +86,8 @@ class Replica:
         out.commit = True
         self.changes.note(keys, self.present(keys) if previous is None else previous)
         lsn = self._engine.apply(keys, records, payload, previous)
-        if self._told.is_on:
-            self._told.add(keys)
+        if self._change_log.is_on:
+            self._change_log.add(keys)
         return lsn
 
     def slice(self, start: bytes, count: int) -> list[tuple[bytes, bytes]]:
@@ -115,12 +115,12 @@ class Replica:
         """
         return dict(self._engine.explain(key))
 
-    def met_damage(self, error: CorruptionError, out: Effects) -> str:
+    def report_corruption(self, error: CorruptionError, out: Effects) -> str:
         """Count a read that encountered corruption, log each location once and return the error message."""
         self._metrics.damaged_reads_total += 1
         reason = str(error)
-        if reason not in self._told_damage and len(self._told_damage) < _MOST_TOLD:
-            self._told_damage[reason] = None
+        if reason not in self._logged_corruption and len(self._logged_corruption) < _MAX_LOGGED:
+            self._logged_corruption[reason] = None
             out.trace("damaged", reason=reason)
         return reason
 
@@ -129,14 +129,14 @@ class Replica:
         is any.
         """
         if self.is_filling:
-            return [DAMAGED] * len(keys), FILLING
+            return [UNREADABLE] * len(keys), REBUILDING
         try:
             return self._engine.multi_get(keys), ""
         except CorruptionError as error:
-            damage = self.met_damage(error, out)
+            damage = self.report_corruption(error, out)
         records, damaged = self.read_each(keys)
         for index in damaged:
-            records[index] = DAMAGED
+            records[index] = UNREADABLE
         return records, damage if damaged else ""
 
     def read_each(self, keys: Sequence[bytes]) -> tuple[list[bytes | None], list[int]]:
@@ -180,17 +180,17 @@ class Replica:
             CorruptionError: A local record is corrupt. Nothing was stored.
         """
         present: list[bytes | None] = [None] * len(keys)
-        if not self._is_free(keys):
+        if not self._is_range_empty(keys):
             present = self._engine.multi_get(keys)
         return self._merge(keys, records, payload, digest, present, out)
 
-    def _is_free(self, keys: list[bytes]) -> bool:
+    def _is_range_empty(self, keys: list[bytes]) -> bool:
         """Return whether a large batch covers an empty key range of one partition, as is typical during a rebuild."""
         if len(keys) < _MANY_SORTED or keys[0][:ENGINE_HEAD_BYTES] != keys[-1][:ENGINE_HEAD_BYTES]:
             return False
         return next(self.scan(min(keys), max(keys) + b"\0"), None) is None
 
-    def merge_in_rest(
+    def merge_in_intact(
         self, keys: list[bytes], records: list[bytes], out: Effects
     ) -> tuple[Lsn | None, Kept, list[int]]:
         """Merge like :meth:`merge_in`, but skip the keys whose local record is corrupt.
@@ -217,10 +217,10 @@ class Replica:
         present: list[bytes | None],
         out: Effects,
     ) -> tuple[Lsn, Kept]:
-        if len(records) < MANY and all(map(takes_place, records, present)):
+        if len(records) < MANY and all(map(can_replace, records, present)):
             note_stored(self._lease, records, present)
             return self.store(keys, records, payload, present, out), {}
-        if not any(present) or digest == judged_digest(payload, present):
+        if not any(present) or digest == write_digest(payload, present):
             check_all(records)
             note_stored(self._lease, records, present)
             return self.store(keys, records, payload, present, out), {}

@@ -26,7 +26,7 @@ _MOST_LISTED_KEYS = 4096
 _head_of = itemgetter(slice(ENGINE_HEAD_BYTES))
 
 
-class FollowedTree:
+class TrackedTree:
     """The Merkle tree of one partition, whose scan started at ``begun_at`` and has advanced to the key ``reached``."""
 
     __slots__ = ("begun_at", "end", "reached", "tree")
@@ -37,14 +37,14 @@ class FollowedTree:
         self.tree = Tree()
 
 
-class Changes:
+class ChangeTracker:
     """The changes to the local replica. Partitions are identified by the prefix (``head``) of their engine keys."""
 
     def __init__(self) -> None:
         # The partitions that have been written since they were last checked.
         self.written: set[bytes] = set()
         # The partitions that have a Merkle tree, oldest first.
-        self.followed: dict[bytes, FollowedTree] = {}
+        self.followed: dict[bytes, TrackedTree] = {}
         self.watched: dict[bytes, set[bytes]] = {}
         # For each partition that another node is copying, a unique list ID and the keys written since the list began.
         self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}

@@ -50,7 +50,7 @@ def dead_since(record: bytes) -> float:
     return latest
 
 
-def remaining_lives(record: bytes, wall_ms: int, newest: bool = False) -> list[int | None]:
+def remaining_ttls(record: bytes, wall_ms: int, newest: bool = False) -> list[int | None]:
     """Return the remaining TTL in ms of each value that ``siblings.read`` returns, or None if it has no TTL.
 
     Equal values count as one value, which has the longest of their TTLs.
@@ -69,6 +69,6 @@ def remaining_lives(record: bytes, wall_ms: int, newest: bool = False) -> list[i
     return [None if life == inf else int(life) for life in lives.values()]
 
 
-def first_death(pairs: Iterable[tuple[bytes, bytes]]) -> float:
+def earliest_dead_since(pairs: Iterable[tuple[bytes, bytes]]) -> float:
     """Return the earliest :func:`dead_since` among the (key, record) pairs, or infinity if there is none."""
     return min([dead_since(record) for _, record in pairs if record[_FLAGS] != _LIVES], default=inf)

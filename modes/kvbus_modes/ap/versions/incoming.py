@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvbus_modes.ap.versions.context import ACTOR_BYTES
-from kvbus_modes.ap.versions.overwrites import MANY, all_usual, takes_place
+from kvbus_modes.ap.versions.overwrites import MANY, all_simple, can_replace
 from kvbus_modes.ap.versions.record import DOT_BEGIN, HEAD_BYTES, ONE, ONE_BYTES, ONE_SIBLING, TOMBSTONE, decode_record
 from kvbus_modes.ap.versions.siblings import joined_vector, merge
 from kvbus_modes.ap.versions.version_vectors import counter_at, entry_at
@@ -24,7 +24,7 @@ def check(record: bytes) -> None:
     Raises:
         ValueError: The record is not canonical or has too many siblings.
     """
-    if takes_place(record, None):
+    if can_replace(record, None):
         return
     if int.from_bytes(record[1:HEAD_BYTES], "little") > _MAX_SIBLINGS:
         raise ValueError(f"a record from another node may have at most {_MAX_SIBLINGS} siblings")
@@ -37,12 +37,12 @@ def check_all(records: Sequence[bytes]) -> None:
     Raises:
         ValueError: A record is not canonical.
     """
-    if len(records) < MANY or not all_usual(records):
+    if len(records) < MANY or not all_simple(records):
         for record in records:
             check(record)
 
 
-def all_sound(records: Iterable[bytes | None]) -> bool:
+def all_valid(records: Iterable[bytes | None]) -> bool:
     """Return whether every record that is not None is canonical."""
     try:
         for record in records:
@@ -62,7 +62,7 @@ def accept(record: bytes, present: bytes | None) -> bytes:
     if present is None:
         check(record)
         return record
-    if takes_place(record, present) or _follows_all(record, present):
+    if can_replace(record, present) or _follows_all(record, present):
         return record
     check(record)
     return merge(record, present)

@@ -70,7 +70,7 @@ _counters = Struct("<15xQ34xQ").iter_unpack
 """Unpacks the dot's counter and the context's counter from each of the concatenated record prefixes."""
 
 
-def all_usual(records: Sequence[bytes]) -> bool:
+def all_simple(records: Sequence[bytes]) -> bool:
     """Return True if each record is a canonical live version whose context is one entry with a lower counter.
 
     False is inconclusive. The bytes at one offset in all records are compared at once, as a strided slice of the
@@ -130,7 +130,7 @@ def overwrite(
                 if is_usual and context == VECTOR_OF_ONE + current[DOT_BEGIN:DOT_END]:
                     before, after = VECTOR_OF_ONE, b""
                 else:
-                    at = _moved_on_at(current, flags, stored, context)
+                    at = _advanced_entry_at(current, flags, stored, context)
                     before, after = context[:at], context[at + ENTRY_BYTES :]
                     if at < 0 or after.startswith(own):
                         before = b""
@@ -150,14 +150,14 @@ def overwrite(
     return records, tokens, others
 
 
-def takes_place(record: bytes, present: bytes | None) -> bool:
+def can_replace(record: bytes, present: bytes | None) -> bool:
     """Return True if the incoming ``record`` is canonical and can replace the local ``present`` without a merge.
 
     This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
     context is empty or a vector of a few actors. False is inconclusive, so the record may be valid or malformed.
     """
     if present is None or len(record) < _PEEK_BYTES or len(present) < _PEEK_BYTES:
-        return _takes_place(record, present)
+        return _can_replace(record, present)
     head, actor, counter, flags, context_bytes, value_bytes, context_head, seen_actor, seen = _peek_bytes(record)
     if (
         head == ONE_SIBLING
@@ -177,10 +177,10 @@ def takes_place(record: bytes, present: bytes | None) -> bool:
             and context_head == VECTOR_OF_ONE
         ):
             return True
-    return _takes_place(record, present)
+    return _can_replace(record, present)
 
 
-def _takes_place(record: bytes, present: bytes | None) -> bool:
+def _can_replace(record: bytes, present: bytes | None) -> bool:
     size = len(record)
     if size < ONE_BYTES:
         return False
@@ -201,10 +201,10 @@ def _takes_place(record: bytes, present: bytes | None) -> bool:
     head, last_actor, last_counter, flags, stored, _ = _head(present)
     if head != ONE_SIBLING or actor != last_actor or counter <= last_counter:
         return False
-    return _moved_on_at(present, flags, stored, context) >= 0
+    return _advanced_entry_at(present, flags, stored, context) >= 0
 
 
-def _moved_on_at(current: bytes, flags: int, stored: int, context: bytes) -> int:
+def _advanced_entry_at(current: bytes, flags: int, stored: int, context: bytes) -> int:
     """Return the offset of ``current``'s dot in ``context``, or -1 if the rest differs from its stored context.
 
     ``flags`` and ``stored`` are the flags and the context length of ``current``'s sibling.

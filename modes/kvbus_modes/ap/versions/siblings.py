@@ -73,7 +73,7 @@ _ONE_ENTRY_CONTEXT_BYTES = len(VECTOR_OF_ONE) + ENTRY_BYTES
 _USUAL_BYTES = ONE_BYTES + _ONE_ENTRY_CONTEXT_BYTES
 
 
-class EpochsUsedUp(KvbusError):
+class EpochsExhausted(KvbusError):
     """The lease's block of epochs is exhausted. The caller must reserve the next block and retry the put."""
 
 
@@ -102,7 +102,9 @@ class EpochLease:
         """
         epoch = self.next_epoch
         if epoch > self.last_epoch:
-            raise EpochsUsedUp(f"server {self.server} has used its epochs up to {self.last_epoch}; lease a new block")
+            raise EpochsExhausted(
+                f"server {self.server} has used its epochs up to {self.last_epoch}; lease a new block"
+            )
         self.next_epoch = epoch + 1
         return epoch
 

@@ -100,7 +100,7 @@ class CorruptReplicas:
                 self._seek_repair(group, health, now, output, out)
         return discarded
 
-    def take(self, peer: NodeIndex, head: Head, now: float, out: Effects) -> None:
+    def handle_frame(self, peer: NodeIndex, head: Head, now: float, out: Effects) -> None:
         """Handle a REBUILD_REQUEST or a REBUILD_GRANT; one from another term or topology is ignored."""
         group = self._groups.get(head.space)
         if group is None or (head.batch, head.epoch) != (group.log.term, self._topology.epoch):
@@ -140,7 +140,12 @@ class CorruptReplicas:
         responsive = self._links.responsive(now)
         for peer in self._topology.raft_owners[group.number]:
             is_suspect = now < health.reported_at.get(peer, -inf) + _REMEMBER_SECONDS
-            if peer != group.me and responsive >> peer & 1 and not is_suspect and group.hand_over(peer, now, output):
+            if (
+                peer != group.me
+                and responsive >> peer & 1
+                and not is_suspect
+                and group.transfer_leadership(peer, now, output)
+            ):
                 return
 
     def _consider_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
@@ -150,7 +155,9 @@ class CorruptReplicas:
             return
         responsive = self._links.responsive(now)
         others = [other for other in lead.followers if other != peer]
-        if group.log.learner or not all(responsive >> other & 1 and lead.is_close(other) for other in others):
+        if group.log.learner or not all(
+            responsive >> other & 1 and lead.is_nearly_caught_up(other) for other in others
+        ):
             return
         if now >= health.intact_at + _REMEMBER_SECONDS:
             self.suspect(group.number)
@@ -166,7 +173,7 @@ class CorruptReplicas:
             return False
         out.commit = True
         try:
-            log.lose_votes()
+            log.demote()
             # An unfinished snapshot marks the data as incomplete, even if the node restarts between the drops.
             log.begin_snapshot(log.last, log.term_at(log.last))
             for head in self._heads(group.number):

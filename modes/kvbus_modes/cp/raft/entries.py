@@ -47,7 +47,7 @@ class Change(NamedTuple):
     expires_at_ms: int = 0
 
     @property
-    def is_blind(self) -> bool:
+    def is_unconditional(self) -> bool:
         """Whether all writes are unconditional."""
         return self.expected.count(None) == len(self.expected)
 
@@ -127,7 +127,7 @@ class Applied(NamedTuple):
 def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]], Sequence[bytes | None]]) -> Applied:
     """Compute the effects of ``entries``, which start at index ``first``. ``find`` looks up the current records."""
     changes = [decode(entry) for entry in entries]
-    guarded = [change for change in changes if not change.is_blind]
+    guarded = [change for change in changes if not change.is_unconditional]
     present = _expected_records(guarded, find) if guarded else {}
     records: dict[bytes, bytes] = {}
     outcomes: list[list[Outcome]] = []
@@ -135,7 +135,7 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
     for index, change in enumerate(changes, first):
         if change.expires_at_ms:
             expires_at_ms = min(expires_at_ms, change.expires_at_ms)
-        if not guarded or change.is_blind:
+        if not guarded or change.is_unconditional:
             head = _record(index, b"", change.expires_at_ms)
             for key, value in zip(change.keys, change.values, strict=True):
                 records[key] = b"" if value is None else head + value

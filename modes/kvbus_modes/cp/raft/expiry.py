@@ -32,16 +32,16 @@ class Expiry:
         self._starts: list[bytes] = []
 
     @property
-    def is_looking(self) -> bool:
+    def is_scanning(self) -> bool:
         """Whether a scan is in progress."""
         return bool(self._starts)
 
-    def note(self, group: int, expires_at_ms: float) -> None:
+    def record_expiry(self, group: int, expires_at_ms: float) -> None:
         """Record that a group contains a record with this expiry time."""
         if group in self._next:
             self._next[group] = min(self._next[group], expires_at_ms)
 
-    def look(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
+    def poll(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Continue scanning the groups in ``led`` that may have expired records. Return a group and keys to remove."""
         self._next = {each: self._next[each] for each in led if each in self._next}
         if not self._starts or self._group not in self._next:
@@ -66,7 +66,7 @@ class Expiry:
                 found.append(key)
             elif expiry := expiry_of(record):
                 # Expired records are noted too, so that the next scan verifies their removal.
-                self.note(group, expiry)
+                self.record_expiry(group, expiry)
                 if expiry <= wall_ms:
                     found.append(key)
         if len(records) == _RECORDS:

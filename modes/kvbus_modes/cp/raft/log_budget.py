@@ -8,9 +8,9 @@ from contextlib import suppress
 from kvbus.consensus.log import GroupLog
 from kvbus.errors import ReadOnly
 
-_MOST_BYTES = 24 << 20
+_MAX_BYTES = 24 << 20
 """The budget for the entries of all groups together."""
-_MOST_PINNED_BYTES = 256 << 20
+_MAX_PINNED_BYTES = 256 << 20
 """The combined budget for logs that retain the writes made during a snapshot transfer."""
 
 
@@ -24,10 +24,10 @@ def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
     others: list[GroupLog] = []
     for log in logs:
         (pinned if log.pins else others).append(log)
-    _shrink(pinned, _MOST_BYTES - sum(log.size_bytes for log in others), lambda log: log.unpinned)
-    left_bytes = max(_MOST_BYTES - sum(log.size_bytes for log in pinned), _MOST_BYTES // 2)
+    _shrink(pinned, _MAX_BYTES - sum(log.size_bytes for log in others), lambda log: log.unpinned)
+    left_bytes = max(_MAX_BYTES - sum(log.size_bytes for log in pinned), _MAX_BYTES // 2)
     others_fit = _shrink(others, left_bytes, lambda log: log.applied)
-    return _shrink(pinned, _MOST_PINNED_BYTES, lambda log: log.applied) and others_fit
+    return _shrink(pinned, _MAX_PINNED_BYTES, lambda log: log.applied) and others_fit
 
 
 def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog], int]) -> bool:
@@ -38,6 +38,6 @@ def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog
         before_bytes = log.size_bytes
         # A full disk cannot record the truncation, but it cannot accept more entries either.
         with suppress(ReadOnly):
-            log.halve(limit(log))
+            log.trim_older_half(limit(log))
         excess_bytes -= before_bytes - log.size_bytes
     return excess_bytes <= 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from kvbus.consensus.messages import Heartbeat, HeartbeatAnswer, Message, Outgoing
+from kvbus.consensus.messages import Heartbeat, HeartbeatResponse, Message, Outgoing
 from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
@@ -27,13 +27,13 @@ class Outbox:
     def send(self, messages: Sequence[Outgoing], out: Effects) -> None:
         """Send the messages of one step."""
         beats: dict[NodeIndex, list[tuple[int, Heartbeat]]] = {}
-        answers: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatAnswer]]] = {}
+        answers: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatResponse]]] = {}
         durable, frame = self._engine.durable_lsn, b""
         packed: Message | None = None
         for group, peer, message, after in messages:
             if type(message) is Heartbeat:
                 beats.setdefault(peer, []).append((group, message))
-            elif type(message) is HeartbeatAnswer:
+            elif type(message) is HeartbeatResponse:
                 answers.setdefault((peer, max(after, durable)), []).append((group, message))
             else:
                 # All up-to-date followers receive the same message, so it is encoded only once.

@@ -10,7 +10,7 @@ from random import Random
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Append, AppendAnswer, Output, TakeOver
+from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
 from kvbus.core.periods import next_period
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn, NodeIndex
@@ -26,19 +26,19 @@ from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
 from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, deletion, removal
 from kvbus_modes.cp.raft.expiry import Expiry
-from kvbus_modes.cp.raft.leader_transfer import Leaderships
+from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
 from kvbus_modes.cp.raft.outbox import Outbox
 from kvbus_modes.cp.raft.snapshots import Snapshots
-from kvbus_modes.cp.rebalancing.replica_moves import Moving
+from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
 from kvbus_modes.cp.requests.calls import MODE
-from kvbus_modes.cp.requests.counters import MOST_KEY_BYTES, Receipts
+from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES, Receipts
 
 TIMING = Timing()
 _LOSS_BITS = 16
 """The low bits of a learner's number, which count how often it has lost its votes since the node started."""
-_CHORES_SECONDS = 0.03
-_TOGETHER_BYTES = 32 << 10
+_BACKGROUND_SECONDS = 0.03
+_APPLY_BATCH_BYTES = 32 << 10
 """Entries are applied immediately once they reach this size.
 
 Fewer wait for the next poll, unless a client is waiting.
@@ -61,39 +61,39 @@ class Replicas:
         log = context.engine.raft_log
         self._log = log
         # The replicas that may have lost votes and whose log does not record this yet.
-        self._forgetful: dict[int, None] = {}
+        self._unrecorded_lost_votes: dict[int, None] = {}
         # The LSN at which the log records the lost votes of all those replicas.
-        self._noted: Lsn | None = None
+        self._lost_votes_lsn: Lsn | None = None
         self._context = context
         self.groups: dict[int, Group] = {}
-        self.leaderships = Leaderships(context, self.groups)
+        self.leader_transfer = LeaderTransfer(context, self.groups)
         spaces = [keyspace for keyspace in context.keyspaces.values() if keyspace.mode == MODE]
         self.snapshots = Snapshots(context.engine, self.groups, spaces, context.topology, context.changes)
         self._start = context.incarnation << _LOSS_BITS
-        self.moving = Moving(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
+        self.moves = ReplicaMoves(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
         # The groups with writes that are not durable yet.
         self._unsynced: dict[int, None] = {}
         # The time of the next poll. All groups are polled together, so that heartbeats to one peer share a frame.
-        self.look_at = self._looked_at = 0.0
+        self.poll_at = self._polled_at = 0.0
         # The earliest possible time of the next poll. Idle groups are polled less often.
-        self._soon = 0.0
+        self._earliest_poll_at = 0.0
         # The next time to run background work, such as moves and expiry. If it is infinite, the next poll runs it.
-        self.chores_at, self._is_moves_turn = inf, False
+        self.background_at, self._is_moves_turn = inf, False
         self.wall_ms = 0
-        self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.heads)
-        self._expiry = Expiry(context.engine, self.snapshots.heads, self.corrupt.suspect)
-        self._receipts = Receipts(context.engine, self.snapshots.heads)
+        self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
+        self._expiry = Expiry(context.engine, self.snapshots.key_prefixes, self.corrupt.suspect)
+        self._receipts = Receipts(context.engine, self.snapshots.key_prefixes)
         # The groups whose committed entries this node cannot apply.
-        self._held_up: dict[int, None] = {}
+        self._apply_blocked: dict[int, None] = {}
         # Whether the logs are within their budget, so that they can accept more entries that cannot be applied.
         self._has_room = True
 
     def begin(self, now: float, output: Output) -> None:
         """Start all replicas and their election timers."""
         is_forgetful = self._log.lost_votes or self._context.is_filling or self._context.is_copy
-        self.moving.follow(now, output, is_forgetful=is_forgetful)
+        self.moves.apply_topology(now, output, is_forgetful=is_forgetful)
         if is_forgetful:
-            self._forgetful = dict.fromkeys(self.moving.with_votes())
+            self._unrecorded_lost_votes = dict.fromkeys(self.moves.replicas_with_votes())
 
     def _new_group(self, number: int, members: Sequence[NodeIndex], place: int, now: float) -> Group:
         """Start a replica from its log."""
@@ -115,20 +115,23 @@ class Replicas:
     def _log_of(self, number: int, place: int = 0) -> GroupLog:
         return GroupLog(self._log, number, self._start, place)
 
-    def take(self, tick: Tick, output: Output, out: Effects) -> None:
+    def process_tick(self, tick: Tick, output: Output, out: Effects) -> None:
         """Process a tick's disk events, link changes and timers."""
         self.wall_ms = tick.wall_ms
         if tick.persisted is not None or tick.append_failed:
             self._outbox.waiters.take(tick, out)
             self.snapshots.committed(tick, out)
         if tick.append_failed:
-            if self._noted is not None:
-                self._forgetful, self._noted = dict.fromkeys(self.moving.with_votes()), None
+            if self._lost_votes_lsn is not None:
+                self._unrecorded_lost_votes, self._lost_votes_lsn = (
+                    dict.fromkeys(self.moves.replicas_with_votes()),
+                    None,
+                )
             for group in self.groups.values():
                 group.append_failed(tick.now, output)
             self._unsynced.clear()
-            self.moving.taking.append_failed()
-            self.moving.giving.append_failed()
+            self.moves.target.append_failed()
+            self.moves.source.append_failed()
         elif tick.persisted is not None and self._unsynced:
             for number in [each for each in self._unsynced if each in self.groups]:
                 group = self.groups[number]
@@ -136,77 +139,82 @@ class Replicas:
                 if not group.log.is_unsynced(tick.persisted):
                     del self._unsynced[number]
         if tick.is_filling:
-            self._forgetful, self.moving.taking.has_forgotten = dict.fromkeys(self.moving.with_votes()), True
-        if self._forgetful or self._noted is not None:
-            self._note_lost_votes()
+            self._unrecorded_lost_votes, self.moves.target.may_have_lost_votes = (
+                dict.fromkeys(self.moves.replicas_with_votes()),
+                True,
+            )
+        if self._unrecorded_lost_votes or self._lost_votes_lsn is not None:
+            self._record_lost_votes()
         for peer, is_up in tick.links:
             if is_up:
                 for group in self.groups.values():
                     group.reconnected(peer, output)
-        if tick.now >= self.chores_at:
-            self._do_chores(tick.now, output, out)
-        if tick.now >= self.look_at:
-            self._looked_at = tick.now
+        if tick.now >= self.background_at:
+            self._run_background_work(tick.now, output, out)
+        if tick.now >= self.poll_at:
+            self._polled_at = tick.now
             durable, due_at = self.engine.durable_lsn, inf
             for number, group in self.groups.items():
                 due_at = min(due_at, group.tick(tick.now, output))
                 if group.log.is_unsynced(durable):
                     self._unsynced[number] = None
             self._has_room = keep_within_budget(group.log for group in self.groups.values())
-            self.leaderships.give_back(tick.now, output)
+            self.leader_transfer.return_to_preferred(tick.now, output)
             self.snapshots.send((), tick.now, out)
-            if self.chores_at == inf:
-                self._do_chores(tick.now, output, out)
-            self._look_again(tick.now, due_at)
+            if self.background_at == inf:
+                self._run_background_work(tick.now, output, out)
+            self._schedule_poll(tick.now, due_at)
 
-    def _do_chores(self, now: float, output: Output, out: Effects) -> None:
+    def _run_background_work(self, now: float, output: Output, out: Effects) -> None:
         """Run one short step of background work. This is scheduled separately from the polling of the groups."""
-        are_both_due = self.moving.is_busy and self._expiry.is_looking
+        are_both_due = self.moves.is_busy and self._expiry.is_scanning
         self._is_moves_turn = not self._is_moves_turn
         if self._is_moves_turn or not are_both_due:
-            self.moving.look(now, output, out)
+            self.moves.poll(now, output, out)
         if not (self._is_moves_turn and are_both_due):
             self._remove_expired(now, output)
         while self.snapshots.corrupt:
             self.corrupt.suspect(self.snapshots.corrupt.popitem()[0])
         for number in self.corrupt.poll(now, output, out):
-            self._held_up.pop(number, None)
-            self.changed(number)
-        is_busy = self._expiry.is_looking or self.moving.is_busy or self.corrupt.is_scanning
-        self.chores_at = now + _CHORES_SECONDS if is_busy else inf
-        self.chores_at = min(self.chores_at, self.moving.taking.due_at())
+            self._apply_blocked.pop(number, None)
+            self.mark_unsynced(number)
+        is_busy = self._expiry.is_scanning or self.moves.is_busy or self.corrupt.is_scanning
+        self.background_at = now + _BACKGROUND_SECONDS if is_busy else inf
+        self.background_at = min(self.background_at, self.moves.target.due_at())
 
-    def _look_again(self, now: float, due_at: float) -> None:
+    def _schedule_poll(self, now: float, due_at: float) -> None:
         """Schedule the next poll. ``due_at`` is the time of the earliest timer of any group.
 
         Nodes on one machine share the period boundaries and would start their elections simultaneously. A timer
         therefore fires at its own time and is not rounded to a boundary.
         """
-        self._soon = next_period(now, TIMING.heartbeat)
+        self._earliest_poll_at = next_period(now, TIMING.heartbeat)
         later = next_period(now, TIMING.quiet)
-        is_busy = due_at < later or self._held_up or self.chores_at < inf
-        self.look_at = self._soon if is_busy else later
+        is_busy = due_at < later or self._apply_blocked or self.background_at < inf
+        self.poll_at = self._earliest_poll_at if is_busy else later
         if now < due_at:
-            self.look_at = min(self.look_at, due_at)
+            self.poll_at = min(self.poll_at, due_at)
 
-    def _note_lost_votes(self) -> None:
+    def _record_lost_votes(self) -> None:
         """Record in the log which replicas have become learners. On a full disk, later ticks retry."""
-        if self._forgetful:
-            self._forgetful = {each: None for each in self._forgetful if not self._loses_votes(each)}
-            self._noted = None if self._forgetful else self.engine.applied_lsn
-        if self._noted is not None and self._noted <= self.engine.durable_lsn:
-            self._noted = None
+        if self._unrecorded_lost_votes:
+            self._unrecorded_lost_votes = {
+                each: None for each in self._unrecorded_lost_votes if not self._demote_to_learner(each)
+            }
+            self._lost_votes_lsn = None if self._unrecorded_lost_votes else self.engine.applied_lsn
+        if self._lost_votes_lsn is not None and self._lost_votes_lsn <= self.engine.durable_lsn:
+            self._lost_votes_lsn = None
 
-    def _loses_votes(self, number: int) -> bool:
+    def _demote_to_learner(self, number: int) -> bool:
         """Demote a replica to a learner. Return False if a full disk prevented the log from recording it."""
         try:
-            if (group := self.moving.with_votes().get(number)) is not None:
-                group.log.lose_votes()
+            if (group := self.moves.replicas_with_votes().get(number)) is not None:
+                group.log.demote()
         except ReadOnly:
             return False
         return True
 
-    def heard(self, peer: NodeIndex, head: Head, frame: bytes, now: float, output: Output) -> None:
+    def handle_frame(self, peer: NodeIndex, head: Head, frame: bytes, now: float, output: Output) -> None:
         """Handle a peer's Raft frame, which concerns one group or several.
 
         A message is ignored if this node has no replica of the group, or if the sender is not a member of the group. It
@@ -218,21 +226,21 @@ class Replicas:
         if head.kind == frames.RAFT:
             message, number = unpack_message(payload), head.space
             group = self.groups.get(number)
-            if group is None or not self._has_place(peer, number, head.epoch):
+            if group is None or not self._is_member(peer, number, head.epoch):
                 return
-            if type(message) is Append and not self._takes(group, message):
+            if type(message) is AppendEntries and not self._prepare_append(group, message):
                 return
-            if type(message) is not TakeOver or number not in self._held_up:
+            if type(message) is not TimeoutNow or number not in self._apply_blocked:
                 group.step(peer, message, now, output)
-                if type(message) is not AppendAnswer or group.lead is None:
-                    self.changed(number)
+                if type(message) is not AppendResponse or group.lead is None:
+                    self.mark_unsynced(number)
             return
         found = unpack_beats(payload) if head.kind == frames.BEATS else unpack_beat_answers(payload)
         for number, message in found:
-            if (group := self.groups.get(number)) is not None and self._has_place(peer, number, head.epoch):
+            if (group := self.groups.get(number)) is not None and self._is_member(peer, number, head.epoch):
                 group.step(peer, message, now, output)
 
-    def _has_place(self, peer: NodeIndex, number: int, epoch: int) -> bool:
+    def _is_member(self, peer: NodeIndex, number: int, epoch: int) -> bool:
         """Return whether ``peer`` is a member of the group and knew that in its topology ``epoch``.
 
         A returning member that missed its own replacement by another node has only obsolete state.
@@ -241,18 +249,18 @@ class Replicas:
         if number >= topology.partitions or peer not in topology.raft_voters[number]:
             return False
         move = topology.state.moves.get(number)
-        return move is None or move.taker != peer or epoch >= move.epoch
+        return move is None or move.target != peer or epoch >= move.epoch
 
-    def _takes(self, group: Group, message: Append) -> bool:
+    def _prepare_append(self, group: Group, message: AppendEntries) -> bool:
         """Prepare for a leader's entries, and return whether the replica can accept them."""
-        if group.number in self._held_up and not self._has_room:
+        if group.number in self._apply_blocked and not self._has_room:
             return False
         if not message.previous_index:
             try:
                 if not group.log.applied and message.term >= group.log.term:
                     # The log is replayed from its start, which must not happen on top of old records.
                     self.snapshots.drop(group.number)
-                self.snapshots.make_way(group, message.term)
+                self.snapshots.drop_partial(group, message.term)
             except (ReadOnly, CorruptionError) as error:
                 if isinstance(error, CorruptionError):
                     self.corrupt.suspect(group.number)
@@ -265,7 +273,7 @@ class Replicas:
         Entries are applied in batches, because a batch costs little more than one entry and shares an fsync. While
         clients watch keys on this node, entries are applied immediately.
         """
-        is_due = now == self._looked_at or self._context.changes.is_on
+        is_due = now == self._polled_at or self._context.changes.is_on
         while output.advanced:
             advanced, output.advanced = output.advanced, {}
             for number in advanced:
@@ -275,10 +283,10 @@ class Replicas:
                 is_awaited = group.lead is not None and (
                     not group.lead.followers or self._on_committed(group, now, out)
                 )
-                if is_awaited or group.confirmed or is_due or group.log.fresh_bytes >= _TOGETHER_BYTES:
+                if is_awaited or group.confirmed or is_due or group.log.fresh_bytes >= _APPLY_BATCH_BYTES:
                     self.apply(group, now, output, out)
-                elif self._soon < self.look_at:
-                    self.look_at = self._soon
+                elif self._earliest_poll_at < self.poll_at:
+                    self.poll_at = self._earliest_poll_at
         if output.messages:
             self._outbox.send(output.messages, out)
             output.messages.clear()
@@ -299,10 +307,10 @@ class Replicas:
             if isinstance(error, CorruptionError):
                 self.corrupt.suspect(number)
             # The group's next tick retries.
-            self._held_up[number] = None
-            self.leaderships.give_way(number, now, output)
+            self._apply_blocked[number] = None
+            self.leader_transfer.transfer_away(number, now, output)
             return
-        self._held_up.pop(number, None)
+        self._apply_blocked.pop(number, None)
         group.log.fresh_bytes = 0
         self._on_applied(group, first, applied.outcomes, now, out)
         group.applied(output)
@@ -312,13 +320,13 @@ class Replicas:
         group = self.groups[number]
         group.tick(now, output)
         if group.log.is_unsynced(self.engine.durable_lsn):
-            self.changed(number)
+            self.mark_unsynced(number)
 
-    def changed(self, number: int) -> None:
+    def mark_unsynced(self, number: int) -> None:
         """Record that a group may have written to the log."""
         self._unsynced[number] = None
-        if self._soon < self.look_at:
-            self.look_at = self._soon
+        if self._earliest_poll_at < self.poll_at:
+            self.poll_at = self._earliest_poll_at
 
     def serving(self, number: int) -> Group | None:
         """Return this node's replica of a group, if it has one with data."""
@@ -334,19 +342,19 @@ class Replicas:
         return sum(not self.is_voter(number) for number in self.groups)
 
     def _remove_expired(self, now: float, output: Output) -> None:
-        if self.leaderships.is_witness:
+        if self.leader_transfer.is_witness:
             return
-        led = [number for number, group in self.groups.items() if group.takes_proposals(now)]
-        number, keys = self._expiry.look(led, self.wall_ms)
+        led = [number for number, group in self.groups.items() if group.accepts_proposals(now)]
+        number, keys = self._expiry.poll(led, self.wall_ms)
         entry = removal
         if not keys:
-            number, keys = self._receipts.old(led, self.wall_ms)
+            number, keys = self._receipts.find_obsolete(led, self.wall_ms)
             entry = deletion
         if keys:
             # On a full disk, the records remain until the next scan.
             with suppress(ReadOnly):
                 self.groups[number].propose([entry(keys, self.wall_ms)], output)
-                self.changed(number)
+                self.mark_unsynced(number)
 
     def leading(self) -> int:
         """Return how many groups this node leads."""
@@ -369,14 +377,14 @@ class Replicas:
     def _store(self, number: int, log: GroupLog, last: int) -> Applied:
         """Apply a log's entries up to index ``last`` to the storage engine."""
         first = log.applied + 1
-        if self.leaderships.is_witness:
+        if self.leader_transfer.is_witness:
             self._log.apply(number, last, [], [])
             return Applied({}, [], inf)
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
         self._log.apply(number, last, list(applied.records), list(applied.records.values()))
-        self._expiry.note(number, applied.expires_at_ms)
+        self._expiry.record_expiry(number, applied.expires_at_ms)
         if self._context.changes.is_on:
-            self._context.changes.add(key for key in applied.records if len(key) <= MOST_KEY_BYTES)
+            self._context.changes.add(key for key in applied.records if len(key) <= MAX_USER_KEY_BYTES)
         if removed := applied.removed:
             self.engine.purge(removed)
         return applied

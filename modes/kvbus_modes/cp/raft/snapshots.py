@@ -19,7 +19,7 @@ from struct import error as struct_error
 from typing import NamedTuple
 
 from kvbus.consensus.group import Group
-from kvbus.consensus.messages import AppendAnswer, Outgoing, Output
+from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters
@@ -34,13 +34,13 @@ from kvbus_modes.cp import frames
 
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
-_BACKLOG_BYTES, _HURRIED_PARTS = 16 << 20, 8
+_BACKLOG_BYTES, _BACKLOG_PART_SCALE = 16 << 20, 8
 """Once the log is this large, writes are outpacing the snapshot, and the size of each part grows by this factor."""
-_PATIENCE = 5.0
+_TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
 
 
-class Place(NamedTuple):
+class SnapshotPosition(NamedTuple):
     """Identifies a snapshot part by the leader's term, the snapshot's last index and the zero-based part number."""
 
     term: int
@@ -52,13 +52,13 @@ _PLACE = Struct("<QQI")
 _REST = Struct("<Q?")
 
 
-class Sending:
+class OutgoingSnapshot:
     """A snapshot that is being sent to ``peer``."""
 
     def __init__(self, group: Group, peer: NodeIndex, snapshot: Snapshot, heads: Iterable[bytes]) -> None:
         self.group, self.peer, self._snapshot = group, peer, snapshot
         index = group.log.applied
-        self.place, self._index_term = Place(group.log.term, index, 0), group.log.term_at(index)
+        self.place, self._index_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
         # An empty record is the remainder of an interrupted delete, and would crash a node of an earlier version.
         self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
         self.is_last = False
@@ -72,7 +72,7 @@ class Sending:
         """
         keys: list[bytes] = []
         records: list[bytes] = []
-        scale = _HURRIED_PARTS if self.group.log.size_bytes >= _BACKLOG_BYTES else 1
+        scale = _BACKLOG_PART_SCALE if self.group.log.size_bytes >= _BACKLOG_BYTES else 1
         size, most_bytes = 0, scale * _PART_BYTES
         most_keys = scale * _SMALL_PART_KEYS if is_small else most_bytes
         while size < most_bytes and len(keys) < most_keys and (found := next(self._records, None)):
@@ -83,7 +83,7 @@ class Sending:
         rest = _REST.pack(self._index_term, self.is_last)
         return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
 
-    def is_over(self) -> bool:
+    def is_obsolete(self) -> bool:
         """Return whether the snapshot is obsolete: another node leads, or the follower has it or was removed."""
         lead = self.group.lead
         if lead is None or lead.term != self.place.term or self.peer not in lead.followers:
@@ -111,10 +111,10 @@ class Snapshots:
         self._heads: dict[int, list[bytes]] = {}
         for partition, number in enumerate(topology.raft_group_of):
             self._heads.setdefault(number, []).extend(space.engine_head(partition) for space in spaces)
-        self._sending: Sending | None = None
-        self._rest_until = 0.0
+        self._sending: OutgoingSnapshot | None = None
+        self._paused_until = 0.0
         # The last stored part of each snapshot that is being received, by group.
-        self._stored: dict[int, Place] = {}
+        self._stored: dict[int, SnapshotPosition] = {}
         self._waiters = CommitWaiters(engine)
         # The groups in which reading a snapshot encountered corruption. The caller clears the entries.
         self.corrupt: dict[int, None] = {}
@@ -129,21 +129,21 @@ class Snapshots:
     def send(self, lacking: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
         """Start sending a snapshot to one of the followers in ``lacking``, unless a snapshot is already in flight."""
         if self._sending is not None:
-            if not self._sending.is_over() and now < self._sending.sent_at + _PATIENCE:
+            if not self._sending.is_obsolete() and now < self._sending.sent_at + _TIMEOUT_SECONDS:
                 return
-            self._end(now)
-        if now < self._rest_until:
+            self._stop_sending(now)
+        if now < self._paused_until:
             return
         witnesses = self._topology.witnesses
         for number, peer in lacking:
             group = self._groups[number]
             if group.lead is not None and not witnesses >> group.me & 1:
-                heads = () if witnesses >> peer & 1 else self.heads(number)
-                self._sending = Sending(group, peer, self._engine.snapshot(), heads)
+                heads = () if witnesses >> peer & 1 else self.key_prefixes(number)
+                self._sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads)
                 self._send_part(self._sending, now, out)
                 return
 
-    def answered(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
+    def handle_ack(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
         """Handle the acknowledgement of a part, and send the next part.
 
         Raises:
@@ -154,35 +154,35 @@ class Snapshots:
             raise PeerProtocolError(f"invalid SNAPSHOT_ANSWER length: {len(payload)} bytes")
         if sending is None or (peer, number) != (sending.peer, sending.group.number):
             return
-        place = Place(*_PLACE.unpack(payload))
+        place = SnapshotPosition(*_PLACE.unpack(payload))
         if place != sending.place:
             return
         sending.group.log.pin(peer, place.last, now)
         if sending.is_last:
-            self._end(now, rest=0.0)
+            self._stop_sending(now, rest=0.0)
         else:
             sending.place = place._replace(part=place.part + 1)
             self._send_part(sending, now, out)
 
-    def _send_part(self, sending: Sending, now: float, out: Effects) -> None:
+    def _send_part(self, sending: OutgoingSnapshot, now: float, out: Effects) -> None:
         try:
             payload = sending.next_part()
         except CorruptionError:
             self.corrupt[sending.group.number] = None
-            self._end(now)
+            self._stop_sending(now)
             return
         sending.sent_at = now
         head = pack_head(frames.SNAPSHOT, space=sending.group.number, batch=0, epoch=self._topology.epoch)
         out.send_peer(sending.peer, head + payload)
 
-    def _end(self, now: float, rest: float = _PATIENCE) -> None:
+    def _stop_sending(self, now: float, rest: float = _TIMEOUT_SECONDS) -> None:
         assert self._sending is not None, "a snapshot is being sent"
         self._sending.close()
-        self._sending, self._rest_until = None, now + rest
+        self._sending, self._paused_until = None, now + rest
 
     # ── the learner ──
 
-    def take(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
+    def handle_part(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
         """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
 
         Raises:
@@ -190,12 +190,12 @@ class Snapshots:
         """
         group = self._groups.get(number)
         place, index_term, is_last, keys, records = read_part(payload)
-        heads = tuple(self.heads(number))
+        heads = tuple(self.key_prefixes(number))
         if not all(key.startswith(heads) for key in keys):
             raise PeerProtocolError(f"a snapshot of group {number} contains keys of another group")
         if group is None or place.term != group.log.term or group.leader != peer:
             return
-        if _has_all(group, place, index_term):
+        if _covers_snapshot(group, place, index_term):
             self._accept(group, peer, place, output)
             return
         before = self._stored.pop(number, None)
@@ -220,10 +220,10 @@ class Snapshots:
         self._waiters.when_durable(self._engine.applied_lsn, answer)
         out.commit = True
 
-    def _accept(self, group: Group, peer: NodeIndex, place: Place, output: Output) -> None:
+    def _accept(self, group: Group, peer: NodeIndex, place: SnapshotPosition, output: Output) -> None:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
         group.commit = max(group.commit, place.last)
-        accepted = AppendAnswer(place.term, place.last, True, learner=group.log.learner)
+        accepted = AppendResponse(place.term, place.last, True, learner=group.log.learner)
         after = max(group.log.state_lsn, group.log.append_lsn)
         output.messages.append(Outgoing(group.number, peer, accepted, after))
 
@@ -233,7 +233,7 @@ class Snapshots:
         if tick.append_failed:
             self._stored.clear()
 
-    def make_way(self, group: Group, term: int) -> None:
+    def drop_partial(self, group: Group, term: int) -> None:
         """Drop a partial snapshot, because the leader of ``term`` is sending the log from its first entry.
 
         Raises:
@@ -259,7 +259,7 @@ class Snapshots:
 
     def drop(self, number: int) -> None:
         """Remove all local records of a group."""
-        if keys := [key for head in self.heads(number) for key, _ in self._engine.scan(head, head + AFTER_ALL)]:
+        if keys := [key for head in self.key_prefixes(number) for key, _ in self._engine.scan(head, head + AFTER_ALL)]:
             self._engine.purge(keys)
 
     def drop_unread(self, number: int) -> bool:
@@ -271,24 +271,24 @@ class Snapshots:
         # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
         if self._engine.applied_lsn > self._engine.durable_lsn:
             return False
-        for head in self.heads(number):
+        for head in self.key_prefixes(number):
             self._engine.drop_range(head, after_partition(head))
         return True
 
     def has_records(self, group: int) -> bool:
         """Return whether any record of the group is here, or may be here in a corrupt table."""
-        ranges = (self._engine.scan(head, head + AFTER_ALL) for head in self.heads(group))
+        ranges = (self._engine.scan(head, head + AFTER_ALL) for head in self.key_prefixes(group))
         try:
             return any(next(found, None) is not None for found in ranges)
         except CorruptionError:
             return True
 
-    def heads(self, group: int) -> Sequence[bytes]:
+    def key_prefixes(self, group: int) -> Sequence[bytes]:
         """Return the engine key prefixes of the group's records."""
         return self._heads.get(group, ())
 
 
-def _has_all(group: Group, place: Place, index_term: int) -> bool:
+def _covers_snapshot(group: Group, place: SnapshotPosition, index_term: int) -> bool:
     """Return whether the replica's log already covers the snapshot."""
     return group.log.has(place.last, index_term)
 
@@ -299,14 +299,14 @@ def send_if_durable(peer: NodeIndex, frame: bytes, durable: bool, now: float, ou
         out.send_peer(peer, frame)
 
 
-def read_part(payload: bytes) -> tuple[Place, int, bool, list[bytes], list[bytes]]:
+def read_part(payload: bytes) -> tuple[SnapshotPosition, int, bool, list[bytes], list[bytes]]:
     """Decode a snapshot part into its position, the last entry's term, the last-part flag, the keys and the records.
 
     Raises:
         PeerProtocolError: The payload is malformed.
     """
     try:
-        place = Place(*_PLACE.unpack_from(payload))
+        place = SnapshotPosition(*_PLACE.unpack_from(payload))
         index_term, is_last = _REST.unpack_from(payload, _PLACE.size)
         keys, end = unpack_full_column(payload, _PLACE.size + _REST.size)
         records, end = unpack_full_column(payload, end)

@@ -11,13 +11,13 @@ from typing import NamedTuple
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
-FINAL, LEADS, MORE, FORGETFUL = 1, 2, 4, 8
+FINAL, LEADS, MORE, LOST_VOTES = 1, 2, 4, 8
 """Flags about the source: it has stopped, it leads the group, it has more entries, or it may have lost votes."""
-_ASK = Struct("<QQQQI")
+_REQUEST = Struct("<QQQQI")
 _ENTRIES = Struct("<QQQQBI")
 
 
-class Ask(NamedTuple):
+class TransferRequest(NamedTuple):
     """A target's progress: its last log index and term, its applied index, and the snapshot parts received."""
 
     last: int
@@ -28,7 +28,7 @@ class Ask(NamedTuple):
 
     def encode(self) -> bytes:
         """Encode a CARRY."""
-        return _ASK.pack(*self)
+        return _REQUEST.pack(*self)
 
 
 class Entries(NamedTuple):
@@ -48,15 +48,15 @@ class Entries(NamedTuple):
         return b"\0" + head + array("Q", self.terms).tobytes() + pack_full_column(list(self.entries))
 
 
-def read_ask(payload: bytes) -> Ask:
+def read_transfer_request(payload: bytes) -> TransferRequest:
     """Decode a CARRY.
 
     Raises:
         PeerProtocolError: The payload has the wrong length.
     """
-    if len(payload) != _ASK.size:
+    if len(payload) != _REQUEST.size:
         raise PeerProtocolError(f"invalid CARRY length: {len(payload)} bytes")
-    return Ask(*_ASK.unpack(payload))
+    return TransferRequest(*_REQUEST.unpack(payload))
 
 
 def read_entries(payload: bytes) -> Entries:

@@ -10,18 +10,18 @@ from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import Output
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
-from kvbus.core.topology.changes import giver_of, wanted
+from kvbus.core.topology.changes import partitions_to_copy, source_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.raft.snapshots import Snapshots
-from kvbus_modes.cp.rebalancing.source import Giving
-from kvbus_modes.cp.rebalancing.target import Copy, Taking
+from kvbus_modes.cp.rebalancing.source import TransferSource
+from kvbus_modes.cp.rebalancing.target import IncomingReplica, TransferTarget
 
 NewGroup = Callable[[int, Sequence[NodeIndex], int, float], Group]
 
 
-class Moving:
+class ReplicaMoves:
     """Keeps ``groups`` consistent with the topology. ``new_group`` starts a replica from this node's log."""
 
     def __init__(
@@ -39,101 +39,103 @@ class Moving:
         self._snapshots = snapshots
         self._new_group, self._log_of = new_group, log_of
         # For each replica, the epoch of the move that brought it to this node, or 0 if it was not moved here.
-        self._places: dict[int, int] = {}
+        self._move_epochs: dict[int, int] = {}
         # The replicas that this node has offered to take over since it started.
         self._offered: set[int] = set()
         self._known = context.engine.raft_log.groups
-        self.taking = Taking(context.engine, context.links, snapshots, store, lambda: topology.epoch)
-        self.giving = Giving(context.me, topology, context.engine, groups, snapshots, log_of)
+        self.target = TransferTarget(context.engine, context.links, snapshots, store, lambda: topology.epoch)
+        self.source = TransferSource(context.me, topology, context.engine, groups, snapshots, log_of)
 
-    def follow(self, now: float, output: Output, *, is_forgetful: bool = False) -> list[int]:
+    def apply_topology(self, now: float, output: Output, *, is_forgetful: bool = False) -> list[int]:
         """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
 
         ``is_forgetful`` means that the node may have lost votes. An incomplete replica then starts as a learner.
         """
         topology, stopped = self._topology, list[int]()
-        self.giving.follow()
-        self.taking.has_forgotten |= is_forgetful
-        coming = set(wanted(topology.state, self._me))
+        self.source.release_transferred()
+        self.target.may_have_lost_votes |= is_forgetful
+        coming = set(partitions_to_copy(topology.state, self._me))
         for number in dict.fromkeys(topology.raft_group_of):
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
-            place = move.epoch if move is not None and move.taker == self._me else 0
-            if place and number in self._groups and self._places.get(number) != place:
+            place = move.epoch if move is not None and move.target == self._me else 0
+            if place and number in self._groups and self._move_epochs.get(number) != place:
                 # This node missed that the replica moved away and is now moving back, so its local state is obsolete.
                 self._groups.pop(number).stop(now, output)
                 stopped.append(number)
             if self._me in owners and number in self._groups:
-                self._groups[number].renew(owners, now, output)
+                self._groups[number].set_members(owners, now, output)
             elif self._me in owners:
                 # A sole replica has no leader to rebuild it, so it needs its source even after it has lost votes.
-                is_lost = move is None or move.giver is None or (is_forgetful and len(owners) > 1)
+                is_lost = move is None or move.source is None or (is_forgetful and len(owners) > 1)
                 log = self._log_of(number, place)
                 if is_lost or not place or not log.learner or log.has_taken_over:
-                    self._begin(number, owners, place, now)
+                    self._start_replica(number, owners, place, now)
                 else:
-                    self._copy(number, place)
+                    self._start_transfer(number, place)
             elif number in coming and number not in self._groups:
-                self._copy(number, 0)
+                self._start_transfer(number, 0)
             elif (
                 number in self._groups
-                or number in self.taking.copies
-                or (number not in self.giving.stopped and self._is_here(number))
+                or number in self.target.transfers
+                or (number not in self.source.stopped and self._has_local_state(number))
             ):
-                self.taking.copies.pop(number, None)
+                self.target.transfers.pop(number, None)
                 group = self._groups.pop(number, None)
                 if group is not None:
                     group.stop(now, output)
                     stopped.append(number)
-                if move is None or move.giver != self._me:
-                    self.giving.left_over[number] = None
+                if move is None or move.source != self._me:
+                    self.source.left_over[number] = None
                     continue
-                places = [self._me if owner == move.taker else owner for owner in owners]
-                self.giving.stopped[number] = group or self._new_group(number, places, 0, now)
+                places = [self._me if owner == move.target else owner for owner in owners]
+                self.source.stopped[number] = group or self._new_group(number, places, 0, now)
                 self._groups.pop(number, None)
         return stopped
 
-    def _begin(self, number: int, owners: Sequence[NodeIndex], place: int, now: float) -> None:
+    def _start_replica(self, number: int, owners: Sequence[NodeIndex], place: int, now: float) -> None:
         """Start participating in a group."""
-        self.taking.copies.pop(number, None)
-        self.giving.absent.pop(number, None)
-        self._places[number] = place
+        self.target.transfers.pop(number, None)
+        self.source.absent.pop(number, None)
+        self._move_epochs[number] = place
         self._offered.discard(number)
         self._groups[number] = self._new_group(number, owners, place, now)
-        self._note_takeovers()
+        self._record_takeovers()
 
-    def _note_takeovers(self) -> None:
+    def _record_takeovers(self) -> None:
         """Record takeovers in the log. Each poll repeats this, because a full disk may reject or undo the record."""
         for number in self._topology.state.moves:
             if number in self._groups:
                 with suppress(ReadOnly):
-                    self._groups[number].log.note_takeover()
+                    self._groups[number].log.record_takeover()
 
-    def with_votes(self) -> dict[int, Group]:
+    def replicas_with_votes(self) -> dict[int, Group]:
         """Return the replicas whose votes matter: the active ones, and the stopped ones that wait for their target."""
-        return self.giving.stopped | self._groups
+        return self.source.stopped | self._groups
 
     @property
     def is_busy(self) -> bool:
         """Whether any replica is being copied to this node or removed from it."""
-        return bool(self.taking.copies or self.giving.left_over)
+        return bool(self.target.transfers or self.source.left_over)
 
-    def look(self, now: float, output: Output, out: Effects) -> None:
+    def poll(self, now: float, output: Output, out: Effects) -> None:
         """Advance the incoming transfers and the removal of replicas that have moved away."""
-        was_full = bool(self.giving.left_over)
-        for number in self.taking.look(self._sources(), now, out):
-            self._begin(number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now)
-        self._note_takeovers()
-        self.giving.close_idle_snapshot(now)
-        self.giving.remove_some(out)
-        if was_full and not self.giving.left_over:
-            self.follow(now, output)
+        was_full = bool(self.source.left_over)
+        for number in self.target.poll(self._sources(), now, out):
+            self._start_replica(
+                number, self._topology.raft_voters[number], self._topology.state.moves[number].epoch, now
+            )
+        self._record_takeovers()
+        self.source.close_idle_snapshot(now)
+        self.source.remove_some(out)
+        if was_full and not self.source.left_over:
+            self.apply_topology(now, output)
 
     def has_copied(self, partition: int) -> bool:
         """Return whether the partition's replica has been copied, except for its latest entries.
 
         Only the first partition of a Raft group has a replica to copy. The result is True for the other partitions.
         """
-        is_done = self.taking.has_copied(partition) or self._has_nothing_to_copy(partition)
+        is_done = self.target.has_copied(partition) or self._has_nothing_to_copy(partition)
         if is_done and self._keeps_quorum(partition):
             self._offered.add(partition)
             return True
@@ -146,7 +148,7 @@ class Moving:
         node therefore joins as an empty learner. Such an election needs the vote of every member, so the most complete
         log wins.
         """
-        copy, owners = self.taking.copies.get(number), mask_of(self._topology.owners[number])
+        copy, owners = self.target.transfers.get(number), mask_of(self._topology.owners[number])
         if copy is None or copy.is_moving or copy.is_corrupt or not owners & ~self._topology.living:
             return False
         return copy.empty_sources != 0 and not owners & self._topology.living & ~copy.empty_sources
@@ -169,42 +171,44 @@ class Moving:
 
     def holds_nothing(self) -> bool:
         """Return whether this node has no replicas and no data left over from removed ones."""
-        return not (self._groups or self.giving.stopped or self.giving.left_over)
+        return not (self._groups or self.source.stopped or self.source.left_over)
 
-    def _is_here(self, number: int) -> bool:
-        if number in self.giving.absent:
+    def _has_local_state(self, number: int) -> bool:
+        if number in self.source.absent:
             return False
-        if number in self.giving.left_over or number in self._known() or self._snapshots.has_records(number):
+        if number in self.source.left_over or number in self._known() or self._snapshots.has_records(number):
             return True
-        self.giving.absent[number] = None
+        self.source.absent[number] = None
         return False
 
-    def _copy(self, number: int, place: int) -> None:
+    def _start_transfer(self, number: int, place: int) -> None:
         """Start copying a replica, unless data from an earlier replica of the group must be removed first."""
-        known, is_moving = self.taking.copies.get(number), self._giver(number) is not None
+        known, is_moving = self.target.transfers.get(number), self._move_source(number) is not None
         if known is not None and known.place == place:
             # The source may have been force-removed in the meantime.
             known.is_moving = is_moving
-        elif number not in self.giving.left_over:
-            self.giving.absent.pop(number, None)
+        elif number not in self.source.left_over:
+            self.source.absent.pop(number, None)
             log = self._log_of(number, place)
             if log.learner and not log.applied:
                 # A previous process may have exited while it was removing a replica of this group.
                 with suppress(ReadOnly, CorruptionError):
                     self._snapshots.drop(number)
-            self.taking.copies[number] = Copy(log, place, is_moving=is_moving, is_inherited=number not in self._offered)
+            self.target.transfers[number] = IncomingReplica(
+                log, place, is_moving=is_moving, is_inherited=number not in self._offered
+            )
 
     def _sources(self) -> dict[int, Sequence[NodeIndex]]:
         """Return for each copy the nodes that can supply it; the source of its move, if there is one, comes first."""
         sources: dict[int, Sequence[NodeIndex]] = {}
-        for number in self.taking.copies:
-            giver = self._giver(number)
+        for number in self.target.transfers:
+            giver = self._move_source(number)
             others = [owner for owner in self._topology.owners[number] if owner not in (giver, self._me)]
             sources[number] = others if giver is None else [giver, *others]
         return sources
 
-    def _giver(self, number: int) -> NodeIndex | None:
+    def _move_source(self, number: int) -> NodeIndex | None:
         """Return the node whose replica moves here, or None if that replica is lost or the group gains a replica."""
         state = self._topology.state
         move = state.moves.get(number)
-        return giver_of(state, number) if move is None else move.giver
+        return source_of(state, number) if move is None else move.source

@@ -20,25 +20,25 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import giver_of
+from kvbus.core.topology.changes import source_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.snapshots import Sending, Snapshots
-from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, LEADS, MORE, Ask, Entries
+from kvbus_modes.cp.raft.snapshots import OutgoingSnapshot, Snapshots
+from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, Entries, TransferRequest
 
-_MOST_ENTRIES, _MOST_BYTES = 1024, 1 << 20
+_MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
 _REMOVED_KEYS = 128
 """The number of keys removed in one step, which takes about a millisecond."""
-_PATIENCE_SECONDS = 5.0
+_IDLE_TIMEOUT_SECONDS = 5.0
 """How long a target may be silent before the source serves another target."""
 _CORRUPT_SECONDS = 60.0
 """How long snapshots of a corrupt group are rejected. Then one is tried again, because read errors can be temporary."""
 
 
-class Giving:
+class TransferSource:
     """Serves this node's replicas to target nodes.
 
     ``groups`` holds the active replicas. ``stopped`` holds the replicas that another node has already replaced.
@@ -67,16 +67,16 @@ class Giving:
         # The group being removed and its remaining key ranges. Scanning the removed ranges again would be slow.
         self._removed: int | None = None
         self._ranges: list[tuple[bytes, bytes]] = []
-        self._sending: tuple[int, NodeIndex, Sending] | None = None
+        self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
         # The groups whose snapshot encountered corruption, and when the next snapshot may be tried.
         self._corrupt: dict[int, float] = {}
 
-    def answer(
+    def handle_request(
         self,
         peer: NodeIndex,
         number: int,
-        asked: Ask,
+        asked: TransferRequest,
         give_way: Callable[[int], object],
         now: float,
         out: Effects,
@@ -86,8 +86,8 @@ class Giving:
         if group is None or not self._has_data_for(group, asked):
             # After the takeover the target continues as a learner with what it has.
             move = self._topology.state.moves.get(number)
-            is_final = move is not None and (move.giver, move.taker) == (self._me, peer)
-            self._refuse(peer, number, asked, FINAL * is_final, out)
+            is_final = move is not None and (move.source, move.target) == (self._me, peer)
+            self._reject(peer, number, asked, FINAL * is_final, out)
             return
         # A sole replica has no other member to transfer the leadership to.
         leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
@@ -98,19 +98,21 @@ class Giving:
             self._corrupt[number] = now + _CORRUPT_SECONDS
             self._snapshots.corrupt[number] = None
             out.trace("damaged", reason=str(error))
-            self._refuse(peer, number, asked, LEADS * leads, out)
+            self._reject(peer, number, asked, LEADS * leads, out)
             has_more = False
-        if leads and not has_more and giver_of(self._topology.state, number) == self._me:
+        if leads and not has_more and source_of(self._topology.state, number) == self._me:
             give_way(number)
 
-    def _supply(self, peer: NodeIndex, group: Group, asked: Ask, flags: int, now: float, out: Effects) -> bool:
+    def _supply(
+        self, peer: NodeIndex, group: Group, asked: TransferRequest, flags: int, now: float, out: Effects
+    ) -> bool:
         """Send entries or a part of a snapshot, and return whether this node has more to send.
 
         Raises:
             CorruptionError: the snapshot cannot be read.
         """
         number, log, at = group.number, group.log, asked.last
-        if self._continues(peer, number, asked, now):
+        if self._continues_snapshot(peer, number, asked, now):
             self._send(peer, number, self._payload, out)
             return True
         if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
@@ -122,26 +124,26 @@ class Giving:
         # A target without data does not expect entries from a learner.
         if not log.first - 1 <= at <= log.last or (log.learner and not at):
             if now < self._corrupt.get(number, -inf):
-                self._refuse(peer, number, asked, flags, out)
+                self._reject(peer, number, asked, flags, out)
                 return False
             self._begin_snapshot(peer, number, group, now, out)
             return True
         log.pin(peer, at, now)
-        entries = log.entries(at + 1, min(log.last, at + _MOST_ENTRIES))
-        if sum(map(len, entries)) > _MOST_BYTES:
-            entries = entries[: max(1, sum(size <= _MOST_BYTES for size in accumulate(map(len, entries))))]
+        entries = log.entries(at + 1, min(log.last, at + _MAX_ENTRIES))
+        if sum(map(len, entries)) > _MAX_BYTES:
+            entries = entries[: max(1, sum(size <= _MAX_BYTES for size in accumulate(map(len, entries))))]
         has_more = at + len(entries) < log.last
-        flags |= FINAL * (number in self.stopped) | MORE * has_more | FORGETFUL * bool(log.learner)
+        flags |= FINAL * (number in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner)
         terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
         told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
         self._send(peer, number, told.encode(), out)
         return has_more
 
-    def _refuse(self, peer: NodeIndex, number: int, asked: Ask, flags: int, out: Effects) -> None:
+    def _reject(self, peer: NodeIndex, number: int, asked: TransferRequest, flags: int, out: Effects) -> None:
         """Notify a target that this node cannot supply the data, so that it asks another owner."""
-        self._send(peer, number, Entries(asked.last, 0, 0, 0, FORGETFUL | flags, (), ()).encode(), out)
+        self._send(peer, number, Entries(asked.last, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
 
-    def _has_data_for(self, group: Group, asked: Ask) -> bool:
+    def _has_data_for(self, group: Group, asked: TransferRequest) -> bool:
         """Return whether a replica can serve a target.
 
         A stopped learner can, because it may be the only replica that has the latest writes.
@@ -151,17 +153,17 @@ class Giving:
             return group.number in self.stopped and log.applied > 0 and log.last >= asked.applied
         return log.is_whole
 
-    def follow(self) -> None:
+    def release_transferred(self) -> None:
         """Release the replicas whose targets have everything."""
         moves = self._topology.state.moves
         for number in list(self.stopped):
-            if number not in moves or moves[number].giver != self._me:
+            if number not in moves or moves[number].source != self._me:
                 del self.stopped[number]
                 self.left_over[number] = None
 
     def close_idle_snapshot(self, now: float) -> None:
         """Close a snapshot whose target has stopped asking, because it keeps obsolete tables on the disk."""
-        if self._sending is not None and now >= self._sending[2].sent_at + _PATIENCE_SECONDS:
+        if self._sending is not None and now >= self._sending[2].sent_at + _IDLE_TIMEOUT_SECONDS:
             self._close_snapshot()
 
     def _close_snapshot(self) -> None:
@@ -181,7 +183,7 @@ class Giving:
         for number in list(self.left_over)[:1]:
             if number != self._removed:
                 self._removed = number
-                self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.heads(number)]
+                self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.key_prefixes(number)]
             with suppress(ReadOnly):
                 # Remove the log first, so that partly removed data is never mistaken for the applied state.
                 self._log_of(number, 0).remove()
@@ -210,7 +212,7 @@ class Giving:
             del self._ranges[0]
         return True
 
-    def _continues(self, peer: NodeIndex, number: int, asked: Ask, now: float) -> bool:
+    def _continues_snapshot(self, peer: NodeIndex, number: int, asked: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
         if self._sending is None or self._sending[:2] != (number, peer):
             return False
@@ -228,11 +230,11 @@ class Giving:
 
     def _begin_snapshot(self, peer: NodeIndex, number: int, group: Group, now: float, out: Effects) -> None:
         if self._sending is not None:
-            if now < self._sending[2].sent_at + _PATIENCE_SECONDS and not self._sending[2].is_last:
+            if now < self._sending[2].sent_at + _IDLE_TIMEOUT_SECONDS and not self._sending[2].is_last:
                 # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
-        sending = Sending(group, peer, self._engine.snapshot(), self._snapshots.heads(number))
+        sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), self._snapshots.key_prefixes(number))
         sending.sent_at = now
         self._sending = number, peer, sending
         group.log.pin(peer, sending.place.last, now)

@@ -27,16 +27,16 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
 from kvbus_modes.cp.raft.snapshots import Snapshots, read_part
-from kvbus_modes.cp.rebalancing.frames import FINAL, FORGETFUL, LEADS, MORE, Ask, read_entries
+from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, TransferRequest, read_entries
 
-_ASK_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
 """How long the target waits for a response before it retries."""
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _PAUSE_SECONDS = 0.03
 """The pause after each part of a snapshot, which lets both nodes serve client requests."""
 
 
-class Copy:
+class IncomingReplica:
     """The state of one replica that is being transferred to this node.
 
     Attributes:
@@ -84,9 +84,9 @@ class Copy:
         # The LSN that must be durable before this replica joins its group.
         self.done_at: Lsn | None = None
 
-    def restarted(self) -> Copy:
+    def restarted(self) -> IncomingReplica:
         """Return a new transfer that resumes from the contents of the log, as after a restart of the node."""
-        return Copy(self.log, self.place, is_moving=self.is_moving, is_inherited=self.is_inherited)
+        return IncomingReplica(self.log, self.place, is_moving=self.is_moving, is_inherited=self.is_inherited)
 
     def switch_to(self, source: NodeIndex | None) -> None:
         """Fetch from ``source`` from now on. Parts of different nodes' snapshots cannot be combined."""
@@ -95,7 +95,7 @@ class Copy:
         self.is_source_empty = False
 
 
-class Taking:
+class TransferTarget:
     """Receives the replicas that move to this node.
 
     ``store`` applies a log's entries up to an index. ``epoch`` returns the topology's current epoch.
@@ -114,35 +114,35 @@ class Taking:
         self._snapshots = snapshots
         self._store = store
         self._epoch = epoch
-        self.copies: dict[int, Copy] = {}
+        self.transfers: dict[int, IncomingReplica] = {}
         # Whether the data directory may have lost votes or acknowledged entries of earlier processes.
-        self.has_forgotten = False
+        self.may_have_lost_votes = False
 
-    def look(self, sources: dict[int, Sequence[NodeIndex]], now: float, out: Effects) -> list[int]:
+    def poll(self, sources: dict[int, Sequence[NodeIndex]], now: float, out: Effects) -> list[int]:
         """Advance all transfers, and return the groups whose transfer is complete and is no longer tracked.
 
         ``sources`` lists, for each group, the nodes that can supply its data.
         """
         done: list[int] = []
         durable = self._engine.durable_lsn
-        for number, copy in self.copies.items():
+        for number, copy in self.transfers.items():
             if copy.is_corrupt:
                 self._discard(number, copy, out)
                 continue
             self._choose_source(copy, sources[number], now)
             copy.log.persisted(durable)
-            with _noting_corruption(copy, out):
+            with _catch_corruption(copy, out):
                 self._apply(number, copy, out)
                 if copy.done_at is not None and copy.done_at <= durable:
                     done.append(number)
             if now >= copy.ask_at and copy.source is not None and copy.done_at is None:
-                self._ask(number, copy, now, out)
+                self._request_data(number, copy, now, out)
         for number in done:
-            del self.copies[number]
-        keep_within_budget(copy.log for copy in self.copies.values())
+            del self.transfers[number]
+        keep_within_budget(copy.log for copy in self.transfers.values())
         return done
 
-    def _choose_source(self, copy: Copy, sources: Sequence[NodeIndex], now: float) -> None:
+    def _choose_source(self, copy: IncomingReplica, sources: Sequence[NodeIndex], now: float) -> None:
         """Prefer the node that the replica moves from, and switch owners whenever one cannot supply the data."""
         reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
         copy.giver = sources[0] if copy.is_moving else None
@@ -152,51 +152,51 @@ class Taking:
         elif copy.is_source_empty:
             copy.switch_to(reachable[reachable.index(copy.source) - 1])
 
-    def _discard(self, number: int, copy: Copy, out: Effects) -> None:
+    def _discard(self, number: int, copy: IncomingReplica, out: Effects) -> None:
         """Remove a corrupt copy, first its log and then its data, and start it again."""
         out.commit = True
         with suppress(ReadOnly):
             if copy.log.last or copy.log.applied:
                 copy.log.clear()
             elif self._snapshots.drop_unread(number):
-                self.copies[number] = copy.restarted()
+                self.transfers[number] = copy.restarted()
 
     def append_failed(self) -> None:
         """Resume from the durable state after a failed log append. Snapshots restart, because a part may be lost."""
-        for number, copy in self.copies.items():
+        for number, copy in self.transfers.items():
             copy.log.reload()
-            self.copies[number] = copy.restarted()
+            self.transfers[number] = copy.restarted()
 
     def due_at(self) -> float:
         """Return the time at which the next request to a source is due."""
-        asking = [copy for copy in self.copies.values() if copy.source is not None and copy.done_at is None]
+        asking = [copy for copy in self.transfers.values() if copy.source is not None and copy.done_at is None]
         return min((copy.ask_at for copy in asking), default=inf)
 
     def has_copied(self, number: int) -> bool:
         """Return whether a replica has been copied, except for its latest entries."""
-        return number in self.copies and self.copies[number].is_near
+        return number in self.transfers and self.transfers[number].is_near
 
-    def take(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
+    def handle_response(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
         """Handle entries or a snapshot part from the source.
 
         Raises:
             PeerProtocolError: The payload is malformed.
         """
-        copy = self.copies.get(number)
+        copy = self.transfers.get(number)
         if copy is None or peer != copy.source or copy.done_at is not None:
             return
-        with _noting_corruption(copy, out):
+        with _catch_corruption(copy, out):
             if payload[:1] == b"\1":
-                self._take_part(number, copy, payload[1:])
+                self._store_snapshot_part(number, copy, payload[1:])
                 copy.ask_at = now + _PAUSE_SECONDS
             else:
-                self._take_entries(number, copy, payload, now)
+                self._store_entries(number, copy, payload, now)
             copy.empty_sources = copy.empty_sources & ~(1 << peer) | copy.is_source_empty << peer
             out.commit = True
         if copy.ask_at <= now:
-            self._ask(number, copy, now, out)
+            self._request_data(number, copy, now, out)
 
-    def _take_part(self, number: int, copy: Copy, payload: bytes) -> None:
+    def _store_snapshot_part(self, number: int, copy: IncomingReplica, payload: bytes) -> None:
         place, index_term, is_last, keys, records = read_part(payload)
         if place.part and (copy.snapshot, copy.parts) != (place.last, place.part):
             return
@@ -210,9 +210,9 @@ class Taking:
             copy.log.end_snapshot()
             copy.commit, copy.snapshot, copy.parts = place.last, 0, 0
 
-    def _take_entries(self, number: int, copy: Copy, payload: bytes, now: float) -> None:
+    def _store_entries(self, number: int, copy: IncomingReplica, payload: bytes, now: float) -> None:
         told, log = read_entries(payload), copy.log
-        if not log.is_whole and not told.flags & FORGETFUL:
+        if not log.is_whole and not told.flags & LOST_VOTES:
             # A partial snapshot is useless.
             log.clear()
             self._snapshots.drop(number)
@@ -228,11 +228,11 @@ class Taking:
         if told.entries:
             # The log may hold entries from another source, which this one has not confirmed or is about to replace.
             copy.commit = min(copy.commit, told.previous)
-            log.take(told.previous, told.terms, told.entries, copy.commit)
+            log.append_from_leader(told.previous, told.terms, told.entries, copy.commit)
         copy.commit = max(copy.commit, min(told.commit, told.previous + len(told.entries)))
         has_all = not told.flags & MORE
-        copy.is_source_empty = has_all and bool(told.flags & FORGETFUL)
-        copy.ask_at = now + _LOOK_SECONDS if has_all else now
+        copy.is_source_empty = has_all and bool(told.flags & LOST_VOTES)
+        copy.ask_at = now + _POLL_SECONDS if has_all else now
         if is_substitute:
             if has_all and not copy.is_source_empty:
                 copy.is_substituted = True
@@ -242,14 +242,14 @@ class Taking:
         copy.is_near = has_data and not told.flags & LEADS * copy.is_moving
         # The source may have stopped for another target, or under a topology that this node has not received yet.
         if has_all and told.flags & FINAL and copy.place:
-            if not told.flags & FORGETFUL:
+            if not told.flags & LOST_VOTES:
                 # Another owner may have supplied entries of a term that the source never saw, and so never voted in.
                 term = max(told.term, log.term_at(log.last))
                 log.save(term, told.vote if term == told.term else 0)
             copy.is_final = True
-            copy.is_forgetful = bool(told.flags & FORGETFUL) or (copy.is_inherited and self.has_forgotten)
+            copy.is_forgetful = bool(told.flags & LOST_VOTES) or (copy.is_inherited and self.may_have_lost_votes)
 
-    def _apply(self, number: int, copy: Copy, out: Effects) -> None:
+    def _apply(self, number: int, copy: IncomingReplica, out: Effects) -> None:
         log = copy.log
         if log.is_whole and (last := min(copy.commit, log.durable)) > log.applied:
             if not log.applied:
@@ -259,25 +259,25 @@ class Taking:
             out.commit = True
         if copy.is_final and copy.done_at is None and (log.durable == log.last or copy.is_forgetful):
             if not copy.is_forgetful:
-                log.admit()
+                log.promote()
             # A replica that may have lost votes joins as a learner, as the source would have.
             copy.done_at = self._engine.applied_lsn
             out.commit = True
 
-    def _ask(self, number: int, copy: Copy, now: float, out: Effects) -> None:
+    def _request_data(self, number: int, copy: IncomingReplica, now: float, out: Effects) -> None:
         if copy.source is None:
             return
-        copy.ask_at = now + _ASK_SECONDS
+        copy.ask_at = now + _RETRY_SECONDS
         log = copy.log
-        asked = Ask(log.last, log.term_at(log.last), log.applied, 0, 0)
+        asked = TransferRequest(log.last, log.term_at(log.last), log.applied, 0, 0)
         if not log.is_whole:
-            asked = Ask(0, 0, 0, copy.snapshot, copy.parts)
+            asked = TransferRequest(0, 0, 0, copy.snapshot, copy.parts)
         head = pack_head(frames.CARRY, space=number, batch=0, epoch=self._epoch())
         out.send_peer(copy.source, head + asked.encode())
 
 
 @contextmanager
-def _noting_corruption(copy: Copy, out: Effects) -> Generator[None]:
+def _catch_corruption(copy: IncomingReplica, out: Effects) -> Generator[None]:
     """Mark a transfer as corrupt if its data is unreadable. Writes that a full disk rejects are retried later."""
     try:
         yield

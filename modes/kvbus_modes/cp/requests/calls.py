@@ -15,16 +15,16 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked, Found, Moved
+from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
 
 MODE = "cp"
 _PART_BYTES = 4 << 20
 """The maximum total size of the keys and values in one entry, or in the response to one read."""
 
 
-def parts(
+def split_operations(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int], limits: Limits
-) -> Iterator[tuple[RequestColumns, Asked]]:
+) -> Iterator[tuple[RequestColumns, GroupRequest]]:
     """Split operations by Raft group. Repeated writes to a key are split too, because an entry writes a key once.
 
     Within a group, the parts preserve the order of the writes to each key. ``group_of`` maps partitions to groups.
@@ -44,8 +44,8 @@ def parts(
     for group, places in shares:
         part = columns if len(places) == len(engine_keys) else columns.select(places)
         keys, expected = [engine_keys[at] for at in places], part.contexts or [None] * len(places)
-        values = part.values or [WITH_LIFE if options.with_ttl else None] * len(places)
-        yield part, Asked(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
+        values = part.values or [WITH_TTL if options.with_ttl else None] * len(places)
+        yield part, GroupRequest(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
 
 
 def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
@@ -68,7 +68,7 @@ def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[lis
 
 def _increments(
     columns: RequestColumns, engine_keys: Sequence[bytes], locator: Locator, group_of: Sequence[int]
-) -> Iterator[tuple[RequestColumns, Asked]]:
+) -> Iterator[tuple[RequestColumns, GroupRequest]]:
     """Split increments by key. All increments of one key form one entry, regardless of the number of clients."""
     places: dict[bytes, list[int]] = {}
     for index, key in enumerate(engine_keys):
@@ -79,7 +79,9 @@ def _increments(
         keys = [key] * len(indices)
         yield (
             part,
-            Asked("incr", locator.keyspace.space, group, keys, part.values, part.contexts, deadline_ms, ttl_ms=ttl_ms),
+            GroupRequest(
+                "incr", locator.keyspace.space, group, keys, part.values, part.contexts, deadline_ms, ttl_ms=ttl_ms
+            ),
         )
 
 
@@ -90,14 +92,14 @@ class Calls:
         self._name = topology.members[me].name
         self._topology = topology
         self._metrics = metrics
-        self.pending = self.putting = 0
+        self.pending = self.puts_in_flight = 0
 
     def answer(
         self,
         columns: RequestColumns,
         group: int,
         begun: float,
-        answers: Sequence[Answer] | Moved,
+        answers: Sequence[Answer] | NotLeader,
         term: int,
         now: float,
         out: Effects,
@@ -105,7 +107,7 @@ class Calls:
         """Deliver the result of each operation in ``columns``."""
         found = cast("Sequence[Answer]", answers)
         if columns.kind == "put":
-            self.putting -= len(found)
+            self.puts_in_flight -= len(found)
         is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind == "incr")
         if is_plain and {*map(type, found)} == {tuple}:
             self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)

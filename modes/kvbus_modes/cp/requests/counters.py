@@ -22,23 +22,23 @@ from struct import pack
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import BadRequest, ClientError, CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus_modes.cp.frames import Asked
+from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
 
 Find = Callable[[Sequence[bytes]], Sequence[bytes | None]]
 Numbers = list[bytes | ClientError]
 """The result of each increment in a request: the new value as text, or an error."""
 
-MOST_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
+MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
 """The maximum length of a user's engine key. The keys of receipts are longer."""
 _HOUR_MS = 3_600_000
 _BEFORE_ANY_EXPIRY_MS = 0
-_REMOVED_TOGETHER = 500
+_REMOVAL_BATCH_KEYS = 500
 _INTEGER = re.compile(rb"[+-]?[0-9]{1,19}")
-_LEAST, _MOST = -(1 << 63), (1 << 63) - 1
+_MIN_VALUE, _MAX_VALUE = -(1 << 63), (1 << 63) - 1
 
 
-class Ahead:
+class PendingRecords:
     """A view of a group's records as they will be after ``entries``, which start at index ``first``, are applied."""
 
     def __init__(self, entries: Sequence[bytes], first: int, find: Find) -> None:
@@ -59,7 +59,7 @@ class Ahead:
         return [self._records[key] if key in self._records else found[key] for key in keys]
 
 
-def increments(asked: Asked, ahead: Ahead, time_ms: int) -> tuple[Change, Numbers]:
+def increments(asked: GroupRequest, ahead: PendingRecords, time_ms: int) -> tuple[Change, Numbers]:
     """Return one entry for all increments of one key, and the result of each increment."""
     key = asked.keys[0]
     receipts = [[] if once is None else _receipts(key, once, time_ms) for once in asked.expected]
@@ -97,7 +97,7 @@ class Receipts:
         # The hour in which each group was last scanned.
         self._hours: dict[int, int] = {}
 
-    def old(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
+    def find_obsolete(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Return one of the groups in ``led`` and the keys of obsolete receipts in it."""
         hour = wall_ms // _HOUR_MS
         group = next((each for each in led if self._hours.get(each) != hour), None)
@@ -106,11 +106,11 @@ class Receipts:
         end = AFTER_KEYS + pack(">I", max(0, hour - 1))
         found = chain.from_iterable(self._engine.scan(head + AFTER_KEYS, head + end) for head in self._heads(group))
         try:
-            keys = [key for key, _ in islice(found, _REMOVED_TOGETHER)]
+            keys = [key for key, _ in islice(found, _REMOVAL_BATCH_KEYS)]
         except CorruptionError:
             # The next leader will remove these receipts.
             keys = []
-        if len(keys) < _REMOVED_TOGETHER:
+        if len(keys) < _REMOVAL_BATCH_KEYS:
             self._hours[group] = hour
         return group, keys
 
@@ -129,6 +129,6 @@ def _sum(number: bytes, by: bytes) -> bytes | ClientError:
             "the key's value is not an integer, so it cannot be incremented; delete it or use another key"
         )
     total = int(number) + int(by)
-    if not _LEAST <= total <= _MOST:
+    if not _MIN_VALUE <= total <= _MAX_VALUE:
         return BadRequest(f"the sum {total} does not fit in 64 bits")
     return b"%d" % total

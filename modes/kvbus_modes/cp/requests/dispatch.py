@@ -29,14 +29,14 @@ from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import Outcome, removal
 from kvbus_modes.cp.raft.replicas import TIMING, Replicas
-from kvbus_modes.cp.requests.leader_reads import read_here
+from kvbus_modes.cp.requests.leader_reads import read_local
 from kvbus_modes.cp.requests.pending import Phase, Reply, Request
-from kvbus_modes.cp.requests.proposals import Proposal, proposed
+from kvbus_modes.cp.requests.proposals import Proposal, build_proposals
 
-HOPELESS_SECONDS = 3 * TIMING.election
+LEADERLESS_SECONDS = 3 * TIMING.election
 _RETRY_SECONDS = 0.02
 
 
@@ -50,7 +50,7 @@ class Requests:
         self._replicas = replicas
         self._new_batch = new_batch
         self._numbers = count(1)
-        self.open: dict[int, Request] = {}
+        self.in_flight: dict[int, Request] = {}
         # Proposals by group and log index.
         self._proposed: defaultdict[int, dict[int, Proposal]] = defaultdict(dict)
         self._forwarded: dict[int, Request] = {}
@@ -59,11 +59,11 @@ class Requests:
         # The groups with reads for which the leader has not requested confirmation yet.
         self.unconfirmed: dict[int, None] = {}
         # The last known leader of each group to which this node has forwarded requests.
-        self._hints: dict[int, int] = {}
+        self._leader_hints: dict[int, int] = {}
 
     def begin(
         self,
-        asked: Asked,
+        asked: GroupRequest,
         reply: Reply,
         now: float,
         output: Output,
@@ -75,7 +75,7 @@ class Requests:
         """Start operations that have used ``waited`` seconds of their deadline. ``reply`` is called exactly once."""
         number = next(self._numbers)
         request = Request(number, asked, now - waited + asked.deadline_ms / 1000, reply, from_peer)
-        self.open[number] = request
+        self.in_flight[number] = request
         self._dispatch(request, now, output, out)
 
     def committed(self, group: Group, now: float, out: Effects) -> bool:
@@ -87,11 +87,11 @@ class Requests:
             if index > applicable:
                 break
             proposal = proposals[index]
-            if proposal.is_blind and group.lead is not None and proposal.term == group.lead.term:
+            if proposal.is_unconditional and group.lead is not None and proposal.term == group.lead.term:
                 one: list[Answer] = [(index, [])]
                 for request in proposal.requests:
-                    if request.number in self.open:
-                        self._settle(request, one * len(request.asked.keys), proposal.term, now, out)
+                    if request.number in self.in_flight:
+                        self._complete(request, one * len(request.asked.keys), proposal.term, now, out)
             elif index > group.log.applied:
                 return True
             del proposals[index]
@@ -102,20 +102,22 @@ class Requests:
         if proposals := self._proposed[group.number]:
             for index, found in enumerate(outcomes, first):
                 if (proposal := proposals.pop(index, None)) is not None:
-                    self._conclude(proposal, group.log.term_at(index), found, now, out)
+                    self._complete_proposal(proposal, group.log.term_at(index), found, now, out)
 
-    def _conclude(self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects) -> None:
+    def _complete_proposal(
+        self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects
+    ) -> None:
         """Complete a proposal whose index holds an entry of ``term``. Another leader may have overwritten the entry."""
         end = 0
         for request in proposal.requests:
             begin, end = end, end + len(request.asked.keys)
-            if request.number not in self.open:
+            if request.number not in self.in_flight:
                 continue
             if proposal.term == term:
                 own: list[Answer] = [
                     each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
                 ]
-                self._settle(request, request.answers or own, term, now, out)
+                self._complete(request, request.answers or own, term, now, out)
             elif request.answers is not None:
                 request.phase, request.retry_at, request.answers = Phase.WAITING, now, None
             else:
@@ -124,34 +126,38 @@ class Requests:
 
     def read(self, request: Request, now: float, output: Output, out: Effects) -> None:
         """Serve a read from the applied state. Expired records are removed before the response is sent."""
-        if request.number not in self.open:
+        if request.number not in self.in_flight:
             return
         number, group = request.asked.group, self._replicas.groups[request.asked.group]
-        answers, expired = read_here(self._replicas.engine, request.asked, self._replicas.wall_ms)
+        answers, expired = read_local(self._replicas.engine, request.asked, self._replicas.wall_ms)
         if isinstance(answers[0], Corrupt) and self._yields_to_intact_replica(group, now, output):
             request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
             return
-        if expired and group.takes_proposals(now):
+        if expired and group.accepts_proposals(now):
             with suppress(ReadOnly):
                 index = group.propose([removal(expired, self._replicas.wall_ms)], output)
-                self._replicas.changed(number)
+                self._replicas.mark_unsynced(number)
                 request.phase, request.answers = Phase.PROPOSED, answers
                 self._proposed[number][index] = Proposal(group.log.term, [request])
                 return
-        self._settle(request, answers, group.log.term, now, out)
+        self._complete(request, answers, group.log.term, now, out)
 
     def _yields_to_intact_replica(self, group: Group, now: float, output: Output) -> bool:
         """Report that a read encountered corruption, and return whether another replica is about to lead the group."""
         self._replicas.corrupt.suspect(group.number)
-        return self._replicas.leaderships.give_way(group.number, now, output) or not group.takes_proposals(now)
+        return self._replicas.leader_transfer.transfer_away(group.number, now, output) or not group.accepts_proposals(
+            now
+        )
 
-    def lost_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
+    def retry_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
         """Dispatch reads again that this node can no longer serve as the leader."""
         for request in requests:
-            if request.number in self.open:
+            if request.number in self.in_flight:
                 self._dispatch(request, now, output, out)
 
-    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, output: Output, out: Effects) -> None:
+    def handle_response(
+        self, peer: NodeIndex, head: Head, payload: bytes, now: float, output: Output, out: Effects
+    ) -> None:
         """Handle the response to a forwarded request, which holds either the results or a redirect.
 
         Raises:
@@ -163,25 +169,25 @@ class Requests:
         found = frames.read_answer(payload, len(request.asked.keys), head.flags)
         del self._forwarded[head.batch]
         self._links.settled(peer)
-        if request.number not in self.open:
+        if request.number not in self.in_flight:
             return
         number = request.asked.group
-        if not isinstance(found, Moved):
-            self._hints[number] = peer
-            self._settle(request, *found, now, out)
+        if not isinstance(found, NotLeader):
+            self._leader_hints[number] = peer
+            self._complete(request, *found, now, out)
             return
-        self._hints.pop(number, None)
+        self._leader_hints.pop(number, None)
         if found.leader is not None and 0 <= found.leader < len(self._topology.members):
-            self._hints[number] = found.leader
-        if found.is_hopeless:
+            self._leader_hints[number] = found.leader
+        if found.is_leaderless:
             request.refused |= 1 << peer
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
 
-    def moved(self, number: int, now: float, output: Output, out: Effects) -> None:
+    def replica_moved(self, number: int, now: float, output: Output, out: Effects) -> None:
         """Fail or redispatch the requests for a group whose replica has left this node."""
-        for request in [each for each in self.open.values() if each.asked.group == number]:
+        for request in [each for each in self.in_flight.values() if each.asked.group == number]:
             if request.phase is Phase.PROPOSED and request.is_write:
-                self._fail(request, _unknown("the replica has moved to another node"), now, out)
+                self._fail(request, _unknown_outcome("the replica has moved to another node"), now, out)
             elif request.phase is not Phase.FORWARDED:
                 request.answers = None
                 self._dispatch(request, now, output, out)
@@ -191,27 +197,27 @@ class Requests:
         for batch, request in list(self._forwarded.items()):
             if request.peer in peers:
                 del self._forwarded[batch]
-                if request.number not in self.open:
+                if request.number not in self.in_flight:
                     continue
                 if request.is_write:
-                    self._fail(request, _unknown("the leader's link was lost"), now, out)
+                    self._fail(request, _unknown_outcome("the leader's link was lost"), now, out)
                 else:
                     self._dispatch(request, now, output, out)
 
     def sweep(self, now: float, output: Output, out: Effects) -> None:
         """Fail the requests that have timed out or whose group has long had no leader, and retry the waiting ones."""
-        for request in list(self.open.values()):
+        for request in list(self.in_flight.values()):
             if now >= request.deadline:
-                self._give_up(request, "the deadline passed", now, out)
+                self._abort(request, "the deadline passed", now, out)
             elif request.phase is Phase.WAITING:
                 if now >= request.retry_at:
                     self._dispatch(request, now, output, out)
-            elif request.phase is not Phase.FORWARDED and self._is_hopeless(request.asked.group, now):
-                self._give_up(request, "too few members of the partition can be reached", now, out)
+            elif request.phase is not Phase.FORWARDED and self._is_leaderless(request.asked.group, now):
+                self._abort(request, "too few members of the partition can be reached", now, out)
 
     def proposed(self) -> int:
         """Return the number of requests whose entries are waiting for a majority."""
-        return sum(request.phase is Phase.PROPOSED for request in self.open.values())
+        return sum(request.phase is Phase.PROPOSED for request in self.in_flight.values())
 
     def _dispatch(self, request: Request, now: float, output: Output, out: Effects) -> None:
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
@@ -219,20 +225,20 @@ class Requests:
         group = self._replicas.serving(number)
         if group is None and request.is_from_peer:
             self._finish(request)
-            request.reply(Moved(None, False), 0, now, out)
+            request.reply(NotLeader(None, False), 0, now, out)
         elif group is None:
             self._forward_to_member(request, now, out)
-        elif group.takes_proposals(now) or (group.lead is not None and not request.is_write):
+        elif group.accepts_proposals(now) or (group.lead is not None and not request.is_write):
             self._serve(request, group, now, output, out)
-        elif self._can_pass_on(request, group.leader):
+        elif self._can_forward(request, group.leader):
             self._forward(request, cast("NodeIndex", group.leader), now, out)
         elif request.is_from_peer:
-            self._send_back(request, group.leader if group.leader != self._me else None, now, out)
-        elif self._is_hopeless(number, now):
+            self._redirect(request, group.leader if group.leader != self._me else None, now, out)
+        elif self._is_leaderless(number, now):
             # A network partition may affect only the link to the leader.
             self._forward_to_member(request, now, out)
 
-    def _can_pass_on(self, request: Request, leader: NodeIndex | None) -> bool:
+    def _can_forward(self, request: Request, leader: NodeIndex | None) -> bool:
         is_reachable = leader is not None and leader != self._me and self._links.reachable() >> leader & 1
         return bool(is_reachable) and (request.asked.relays or not request.is_from_peer)
 
@@ -250,8 +256,8 @@ class Requests:
         writes, self._writes = self._writes, {}
         for number, found in writes.items():
             group = self._replicas.groups[number]
-            requests = [request for request in found if request.number in self.open]
-            if not group.takes_proposals(now):
+            requests = [request for request in found if request.number in self.in_flight]
+            if not group.accepts_proposals(now):
                 # This node has stopped accepting proposals since the writes arrived.
                 for request in requests:
                     self._dispatch(request, now, output, out)
@@ -260,7 +266,7 @@ class Requests:
 
     def _append(self, group: Group, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
         try:
-            entries, proposals = proposed(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
+            entries, proposals = build_proposals(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
             first = group.propose(entries, output)
         except CorruptionError as error:
             # Nothing was written, so the requests can keep waiting for the next leader.
@@ -270,33 +276,33 @@ class Requests:
             return
         except ReadOnly as error:
             # Nothing was written, and another member may have free disk space.
-            gives_way = self._replicas.leaderships.give_way(group.number, now, output)
+            gives_way = self._replicas.leader_transfer.transfer_away(group.number, now, output)
             for request in requests:
                 if not gives_way:
                     self._fail(request, error, now, out)
                 elif request.is_from_peer:
-                    self._send_back(request, None, now, out)
+                    self._redirect(request, None, now, out)
             return
-        self._replicas.changed(group.number)
+        self._replicas.mark_unsynced(group.number)
         self._proposed[group.number].update(enumerate(proposals, first))
         for request in requests:
             request.phase = Phase.PROPOSED
 
-    def _send_back(self, request: Request, leader: NodeIndex | None, now: float, out: Effects) -> None:
+    def _redirect(self, request: Request, leader: NodeIndex | None, now: float, out: Effects) -> None:
         self._finish(request)
-        request.reply(Moved(leader, self._is_hopeless(request.asked.group, now)), 0, now, out)
+        request.reply(NotLeader(leader, self._is_leaderless(request.asked.group, now)), 0, now, out)
 
     def _forward_to_member(self, request: Request, now: float, out: Effects) -> None:
         owners = self._topology.raft_owners[request.asked.group]
         reachable = self._links.reachable() & ~(1 << self._me | request.refused)
         asked = [owner for owner in owners if reachable >> owner & 1]
-        hint = NodeIndex(self._hints.get(request.asked.group, -1))
+        hint = NodeIndex(self._leader_hints.get(request.asked.group, -1))
         if asked:
             # If this node cannot reach the leader, another member may relay the operations.
             relays = hint not in asked and (hint >= 0 or self._me in owners)
             self._forward(request, hint if hint in asked else asked[0], now, out, relays=relays)
         else:
-            self._give_up(request, "too few members of the partition can be reached", now, out)
+            self._abort(request, "too few members of the partition can be reached", now, out)
 
     def _forward(self, request: Request, peer: NodeIndex, now: float, out: Effects, *, relays: bool = False) -> None:
         batch = self._new_batch()
@@ -309,12 +315,12 @@ class Requests:
         out.send_peer(peer, head + request.asked.encode(left_ms, relays))
         self._links.sent(peer, now)
 
-    def _is_hopeless(self, number: int, now: float) -> bool:
-        return now - self._replicas.groups[number].led_at(now) >= HOPELESS_SECONDS
+    def _is_leaderless(self, number: int, now: float) -> bool:
+        return now - self._replicas.groups[number].led_at(now) >= LEADERLESS_SECONDS
 
-    def _give_up(self, request: Request, cause: str, now: float, out: Effects) -> None:
+    def _abort(self, request: Request, cause: str, now: float, out: Effects) -> None:
         if request.is_write and request.phase is not Phase.WAITING:
-            self._fail(request, _unknown(cause), now, out)
+            self._fail(request, _unknown_outcome(cause), now, out)
             return
         owners = self._topology.raft_voters[request.asked.group]
         needed = len(owners) // 2 + 1
@@ -324,15 +330,15 @@ class Requests:
         self._fail(request, error, now, out)
 
     def _fail(self, request: Request, error: ClientError, now: float, out: Effects) -> None:
-        self._settle(request, [error] * len(request.asked.keys), 0, now, out)
+        self._complete(request, [error] * len(request.asked.keys), 0, now, out)
 
-    def _settle(self, request: Request, answers: Sequence[Answer], term: int, now: float, out: Effects) -> None:
+    def _complete(self, request: Request, answers: Sequence[Answer], term: int, now: float, out: Effects) -> None:
         self._finish(request)
         request.reply(answers, term, now, out)
 
     def _finish(self, request: Request) -> None:
-        del self.open[request.number]
+        del self.in_flight[request.number]
 
 
-def _unknown(cause: str) -> RequestTimeout:
+def _unknown_outcome(cause: str) -> RequestTimeout:
     return RequestTimeout(f"{cause}; the write may still be applied", details={"cause": cause})

@@ -7,13 +7,13 @@ from struct import pack
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import Corrupt, CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus_modes.cp.frames import WITH_LIFE, Answer, Asked
+from kvbus_modes.cp.frames import WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 
 _SCAN_BYTES = 1 << 20
 
 
-def read_here(engine: Engine, asked: Asked, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
+def read_local(engine: Engine, asked: GroupRequest, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
     """Execute a ``get`` or a ``scan``, and return the results and the expired keys. Corruption is an error result."""
     expired: list[bytes] = []
     try:
@@ -23,10 +23,10 @@ def read_here(engine: Engine, asked: Asked, wall_ms: int) -> tuple[list[Answer],
                 if record and 0 < expiry_of(record) <= wall_ms:
                     expired.append(key)
             found = [read_record(record, wall_ms) for record in records]
-            if asked.values[0] == WITH_LIFE:
+            if asked.values[0] == WITH_TTL:
                 for record, (_, values) in zip(records, found, strict=True):
                     if record and values:
-                        values.append(_life(record, wall_ms))
+                        values.append(_remaining_ttl(record, wall_ms))
             return [*found], expired
         limit = int(asked.expected[0] or b"1")
         return [_scan(engine, asked.keys[0], asked.values[0] or b"", limit, wall_ms, expired)], expired
@@ -51,11 +51,11 @@ def _scan(
             continue
         if len(found) == 3 * limit or size > _SCAN_BYTES:
             return 0, found
-        found += [key, values[0], _life(record, wall_ms)]
+        found += [key, values[0], _remaining_ttl(record, wall_ms)]
         size += len(key) + len(values[0])
     return 1, found
 
 
-def _life(record: bytes, wall_ms: int) -> bytes:
+def _remaining_ttl(record: bytes, wall_ms: int) -> bytes:
     expiry = expiry_of(record)
     return pack("<Q", expiry - wall_ms) if expiry else b""

@@ -29,10 +29,10 @@ from kvbus_modes.cp.raft.entries import read_record
 from kvbus_modes.cp.raft.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, by_group
 
-_MOST_REPLICAS = 3
-_PATIENCE_SECONDS = 0.5
+_MAX_REPLICAS = 3
+_FALLBACK_SECONDS = 0.5
 
-HandBack = Callable[[RequestColumns, float, float, Effects], None]
+LeaderFallback = Callable[[RequestColumns, float, float, Effects], None]
 """Called with gets that cannot be served locally, their arrival time, and the current time."""
 
 
@@ -67,18 +67,18 @@ class LocalReads:
         replicas: Replicas,
         calls: Calls,
         new_batch: Callable[[], BatchId],
-        hand_back: HandBack,
+        hand_back: LeaderFallback,
     ) -> None:
         self._topology, self._links = context.topology, context.links
         self._replicas, self._calls = replicas, calls
-        self._new_batch, self._hand_back = new_batch, hand_back
-        self.asked: dict[int, _Gets] = {}
+        self._new_batch, self._fall_back = new_batch, hand_back
+        self.awaiting_confirmation: dict[int, _Gets] = {}
         self.confirmed: list[_Gets] = []
-        self.able = 0
+        self.capable_peers = 0
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
         """Start a batch of gets. ``keys`` holds their engine keys."""
-        usable = 0 if self._replicas.leaderships.is_witness else self.able & self._links.reachable()
+        usable = 0 if self._replicas.leader_transfer.is_witness else self.capable_peers & self._links.reachable()
         shares: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
         for number, places in by_group(keys, self._topology.raft_group_of).items():
             groups, chosen = shares.setdefault(self._confirmers(number, usable), ([], []))
@@ -87,10 +87,10 @@ class LocalReads:
         for peers, (groups, chosen) in shares.items():
             part, its = (columns, keys) if len(shares) == 1 else (columns.select(chosen), [keys[at] for at in chosen])
             if not peers:
-                self._hand_back(part, now, now, out)
+                self._fall_back(part, now, now, out)
                 continue
             batch = self._new_batch()
-            self.asked[batch] = _Gets(part, its, groups, peers, now)
+            self.awaiting_confirmation[batch] = _Gets(part, its, groups, peers, now)
             frame = self._frame(frames.READ_INDEX, batch, groups)
             for peer in peers:
                 out.send_peer(peer, frame)
@@ -98,7 +98,7 @@ class LocalReads:
     def _confirmers(self, number: int, usable: int) -> tuple[NodeIndex, ...]:
         """Return the peers in the bitmask ``usable`` that can each confirm a local read."""
         group = self._replicas.groups.get(number)
-        if group is None or group.leader is None or len(self._topology.raft_voters[number]) > _MOST_REPLICAS:
+        if group is None or group.leader is None or len(self._topology.raft_voters[number]) > _MAX_REPLICAS:
             return ()
         if group.lead is None:
             return (group.leader,) if usable >> group.leader & 1 else ()
@@ -112,34 +112,34 @@ class LocalReads:
         """
         told, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
         for number in _numbers(payload):
-            told += _standing(groups.get(number))
+            told += _term_and_commit(groups.get(number))
         out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, told))
 
-    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
+    def handle_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a peer's READ_INDEX_ANSWER.
 
         Raises:
             PeerProtocolError: The response does not match the requested groups.
         """
-        gets = self.asked.get(head.batch)
+        gets = self.awaiting_confirmation.get(head.batch)
         if gets is None or peer not in gets.peers:
             return
         told = _numbers(payload)
         if len(told) != 1 + 2 * len(gets.groups):
             raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(gets.groups)} requested groups")
-        del self.asked[head.batch]
+        del self.awaiting_confirmation[head.batch]
         if head.epoch == self._topology.epoch:
             gets.indexes = list(map(self._read_index, gets.groups, told[1::2], told[2::2]))
         if gets.indexes and all(gets.indexes):
             gets.wall_ms = told[0] if told[2] else self._replicas.wall_ms
             self.confirmed.append(gets)
         else:
-            self._hand_back(gets.columns, gets.begun, now, out)
+            self._fall_back(gets.columns, gets.begun, now, out)
 
     def _read_index(self, number: int, term: int, commit: int) -> int:
         """Return a group's read index from a peer's term and commit index, or 0 if they do not confirm the read."""
         group = self._replicas.groups.get(number)
-        own_term, own_commit = _standing(group)
+        own_term, own_commit = _term_and_commit(group)
         if group is None or own_term != term:
             return 0
         if commit > group.commit:
@@ -166,7 +166,7 @@ class LocalReads:
                 self._replicas.apply(group, now, output, out)
                 if group.log.applied >= index:
                     continue
-            self._hand_back(gets.columns, gets.begun, now, out)
+            self._fall_back(gets.columns, gets.begun, now, out)
             return
         self._read(gets, now, out)
 
@@ -176,12 +176,12 @@ class LocalReads:
         except CorruptionError:
             for number in gets.groups:
                 self._replicas.corrupt.suspect(number)
-            self._hand_back(gets.columns, gets.begun, now, out)
+            self._fall_back(gets.columns, gets.begun, now, out)
             return
         found = [read_record(record, gets.wall_ms) for record in records]
         if found.count((0, [])) > records.count(None):
             # The leader must remove an expired value before it is reported as absent.
-            self._hand_back(gets.columns, gets.begun, now, out)
+            self._fall_back(gets.columns, gets.begun, now, out)
         else:
             self._calls.succeed(gets.columns, found, now - gets.begun, out)
 
@@ -192,20 +192,20 @@ class LocalReads:
         """
 
         def stays(gets: _Gets) -> bool:
-            seconds = min(_PATIENCE_SECONDS, gets.columns.options.deadline_ms * DEADLINE_SHARE / 1000)
+            seconds = min(_FALLBACK_SECONDS, gets.columns.options.deadline_ms * DEADLINE_SHARE / 1000)
             if everything or now >= gets.begun + seconds:
-                self._hand_back(gets.columns, gets.begun, now, out)
+                self._fall_back(gets.columns, gets.begun, now, out)
                 return False
             return True
 
-        self.asked = {batch: gets for batch, gets in self.asked.items() if stays(gets)}
+        self.awaiting_confirmation = {batch: gets for batch, gets in self.awaiting_confirmation.items() if stays(gets)}
         self.confirmed = list(filter(stays, self.confirmed))
 
     def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch) + pack(f"<{len(numbers)}Q", *numbers)
 
 
-def _standing(group: Group | None) -> tuple[int, int]:
+def _term_and_commit(group: Group | None) -> tuple[int, int]:
     """Return a replica's term and commit index.
 
     Both are 0 for a learner. The commit index is 0 unless the replica leads and has committed an entry in its term.

@@ -7,9 +7,9 @@ from enum import Enum
 
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
-from kvbus_modes.cp.frames import Answer, Asked, Moved
+from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
 
-Reply = Callable[[Sequence[Answer] | Moved, int, float, Effects], None]
+Reply = Callable[[Sequence[Answer] | NotLeader, int, float, Effects], None]
 """Called with the results and the leader's term. Only a request from a peer can receive ``NotLeader``."""
 
 
@@ -39,7 +39,7 @@ class Request:
         "retry_at",
     )
 
-    def __init__(self, number: int, asked: Asked, deadline: float, reply: Reply, is_from_peer: bool) -> None:
+    def __init__(self, number: int, asked: GroupRequest, deadline: float, reply: Reply, is_from_peer: bool) -> None:
         self.number = number
         self.asked = asked
         self.deadline = deadline

@@ -9,7 +9,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.errors import ClientError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.raft.entries import Change
-from kvbus_modes.cp.requests.counters import Ahead, increments
+from kvbus_modes.cp.requests.counters import PendingRecords, increments
 from kvbus_modes.cp.requests.pending import Request
 
 _SHARED_BYTES = 1 << 20
@@ -25,10 +25,10 @@ class Proposal:
 
     term: int
     requests: Sequence[Request]
-    is_blind: bool = False
+    is_unconditional: bool = False
 
 
-def proposed(
+def build_proposals(
     requests: Sequence[Request], log: GroupLog, engine: Engine, time_ms: int
 ) -> tuple[list[bytes], list[Proposal]]:
     """Return the entries to append to ``log`` and a proposal for each. This also sets the ``answers`` of increments.
@@ -36,16 +36,18 @@ def proposed(
     Raises:
         CorruptionError: A counter's record is corrupt.
     """
-    if (shared := _shared(requests, time_ms)) is not None:
-        return [shared.encode()], [Proposal(log.term, requests, shared.is_blind)]
+    if (shared := _combine(requests, time_ms)) is not None:
+        return [shared.encode()], [Proposal(log.term, requests, shared.is_unconditional)]
     entries: list[bytes] = []
     proposals: list[Proposal] = []
-    ahead: Ahead | None = None
+    ahead: PendingRecords | None = None
     for index, request in enumerate(requests, log.last + 1):
-        change = _shared([request], time_ms)
-        proposals.append(Proposal(log.term, [request], change is not None and change.is_blind))
+        change = _combine([request], time_ms)
+        proposals.append(Proposal(log.term, [request], change is not None and change.is_unconditional))
         if change is None:
-            ahead = ahead or Ahead(log.entries(log.applied + 1, log.last) + entries, log.applied + 1, engine.multi_get)
+            ahead = ahead or PendingRecords(
+                log.entries(log.applied + 1, log.last) + entries, log.applied + 1, engine.multi_get
+            )
             change, numbers = increments(request.asked, ahead, time_ms)
             request.answers = [each if isinstance(each, ClientError) else (index, [each]) for each in numbers]
         entries.append(change.encode())
@@ -54,7 +56,7 @@ def proposed(
     return entries, proposals
 
 
-def _shared(requests: Sequence[Request], time_ms: int) -> Change | None:
+def _combine(requests: Sequence[Request], time_ms: int) -> Change | None:
     """Combine requests into one change.
 
     Return None if a request is an increment, the TTLs differ, a key is repeated, or the change would be too large.

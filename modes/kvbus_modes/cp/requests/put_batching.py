@@ -8,11 +8,11 @@ from kvbus.core.request import Options, RequestColumns
 
 _BUSY_PUTS = 32
 """Puts are not delayed while fewer than this many are in flight."""
-_TIMES = 2.5
-_LONGEST_SECONDS = 0.01
+_BATCH_RATIO = 2.5
+_MAX_DELAY_SECONDS = 0.01
 
 
-class Gathering:
+class PutBatcher:
     """Delays puts until they far outnumber the puts in flight, or until ``due_at``.
 
     ``since`` is the arrival time of the oldest put in the batch.
@@ -25,15 +25,15 @@ class Gathering:
 
     def add(self, columns: RequestColumns, now: float) -> None:
         if not self._count:
-            self.since, self.due_at = now, now + _LONGEST_SECONDS
+            self.since, self.due_at = now, now + _MAX_DELAY_SECONDS
         self._count += len(columns.keys)
         gathered = self._columns.setdefault((columns.keyspace, columns.options), columns)
         if gathered is not columns:
             gathered.extend(columns)
 
-    def take(self, under_way: int, now: float) -> list[RequestColumns]:
+    def pop_due(self, under_way: int, now: float) -> list[RequestColumns]:
         """Return all batched puts if they are due. ``under_way`` is the number of puts in flight."""
-        if under_way >= _BUSY_PUTS and self._count < _TIMES * under_way and now < self.due_at:
+        if under_way >= _BUSY_PUTS and self._count < _BATCH_RATIO * under_way and now < self.due_at:
             return []
         found, self._columns, self._count, self.due_at = list(self._columns.values()), {}, 0, inf
         return found
