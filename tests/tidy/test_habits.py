@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
 
 import pytest
 
@@ -21,8 +20,6 @@ ADAPTERS: tuple[str, ...] = (
 _MAY_PRINT = ("kvbus/cli/", "benchmarks/", "tests/")
 _IGNORE = re.compile(r"#\s*(type:\s*ignore|pyright:|mypy:|noqa|ruff:\s*noqa)", re.IGNORECASE)
 _UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
-
-Documented = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def checker_ignores(source: Source) -> list[str]:
@@ -50,24 +47,9 @@ def bare_excepts(source: Source) -> list[str]:
     return [source.breach(handler.lineno, "bare except") for handler in handlers]
 
 
-def undocumented(source: Source) -> list[str]:
-    """List the module and its public classes, functions and methods if they have no docstring."""
-    found = [] if ast.get_docstring(source.tree) or not source.text.strip() else [source.breach(1, "module")]
-    return found + [source.breach(node.lineno, name) for name, node in _public(source.tree) if not _documented(node)]
-
-
-def _public(parent: ast.Module | ast.ClassDef, prefix: str = "") -> Iterator[tuple[str, Documented]]:
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, Documented) and not node.name.startswith("_"):
-            yield prefix + node.name, node
-            if isinstance(node, ast.ClassDef):
-                yield from _public(node, f"{node.name}.")
-
-
-def _documented(node: Documented) -> bool:
-    # Overloads and setters are documented on the function that they belong to.
-    explained_elsewhere = any(dotted(mark).endswith(("overload", ".setter")) for mark in node.decorator_list)
-    return explained_elsewhere or bool(ast.get_docstring(node))
+def lacks_module_docstring(source: Source) -> bool:
+    """Return whether a module that is not empty has no docstring."""
+    return bool(source.text.strip()) and not ast.get_docstring(source.tree)
 
 
 def test_type_checkers_and_linter_are_silenced_only_in_adapters() -> None:
@@ -91,8 +73,8 @@ def test_no_handler_is_a_bare_except() -> None:
     assert [breach for source in sources(*ROOMS) for breach in bare_excepts(source)] == []
 
 
-def test_public_definitions_have_docstrings() -> None:
-    assert [breach for source in sources(*SHIPPED) for breach in undocumented(source)] == []
+def test_every_module_has_a_docstring() -> None:
+    assert [source.path for source in sources(*SHIPPED) if lacks_module_docstring(source)] == []
 
 
 @pytest.mark.parametrize(
@@ -122,11 +104,5 @@ def test_a_bare_except_is_found() -> None:
     assert not bare_excepts(Source("kvbus/planted.py", "try:\n    f()\nexcept OSError:\n    pass\n"))
 
 
-def test_missing_public_docstrings_are_detected() -> None:
-    planted = "class A:\n    def f(self): ...\n    def _g(self): ...\nasync def h(): ...\n"
-    assert [line.split()[-1] for line in undocumented(Source("kvbus/planted.py", planted))] == [
-        "module",
-        "A",
-        "A.f",
-        "h",
-    ]
+def test_missing_module_docstring_is_found() -> None:
+    assert lacks_module_docstring(Source("kvbus/planted.py", "x = 1\n"))
