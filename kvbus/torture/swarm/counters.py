@@ -55,8 +55,9 @@ class Counters:
             return f"two increments returned the same number: {sorted(numbers)}"
         if self._final is None:
             return "the final read of the counter failed"
-        if not max(numbers, default=0) <= self._final <= len(lasting):
-            return f"the counter is {self._final} after {len(lasting)} increments that returned up to {max(numbers)}"
+        highest = max(numbers, default=0)
+        if not highest <= self._final <= len(lasting):
+            return f"the counter is {self._final} after {len(lasting)} increments that returned up to {highest}"
         return ""
 
     @staticmethod

@@ -282,7 +282,9 @@ class Operator:
                 if name in self.injector.corrupted:
                     self.losses.weak_writes_after = self._world.timeline.now
                 return name not in self.injector.corrupted
-            self.injector.corrupted.pop(name, None)
+            # A node that has rejoined under the same name may have corrupt tables of its own.
+            if self._world.processes[name] is process:
+                self.injector.corrupted.pop(name, None)
             return not self._world.is_moving()
 
         self.losses.add(name, is_repaired)
