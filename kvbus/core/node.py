@@ -13,24 +13,20 @@ from math import inf
 from kvbus.core.digests import replica_digests
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
-from kvbus.core.metrics import Metrics
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology import Topology
 from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.membership import KINDS, Membership
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import WATCH, Watches
 from kvbus.errors import BadRequest, ClientError, Corrupt, CorruptionError, ShuttingDown, UnknownKeyspace, Unsupported
-from kvbus.ports.engine import Engine
-from kvbus.ports.mode import Limits, Mode
+from kvbus.ports.mode import Mode, ModeContext
 
 PROTOCOL_VERSION = 1
 STOP_JOB = "stop"
@@ -56,51 +52,64 @@ class Identity:
     client_domain: str = ""
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ModeTable:
+    """The modes of a node and the tables that route input to them. The mappings grow when a new mode starts.
+
+    Attributes:
+        modes: The state machine of each mode, by name.
+        frame_modes: The name of the mode that handles each kind of peer frame.
+        operations: The requests that each mode serves, by the mode's name.
+        open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
+            jobs if the mode was not running yet.
+    """
+
+    modes: Mapping[str, Mode]
+    frame_modes: Mapping[int, str]
+    operations: Mapping[str, Mapping[str, frozenset[str]]]
+    open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ClusterProtocols:
+    """The components that track the other members: their health, the topology, their handshakes and their features."""
+
+    gossip: Gossip
+    membership: Membership | None = None
+    readiness: Readiness | None = None
+    gate: FeatureGate | None = None
+
+
 class Node:
     """The state machine of one cluster member.
 
     Args:
-        modes: The state machine of each mode, by name.
-        frame_modes: The name of the mode that handles each kind of peer frame.
-        operations: The requests that each mode serves, by the mode's name.
+        context: The topology, keyspaces, links, engine, limits and metrics, which the node shares with its modes.
         held: The operations that wait for an earlier operation on the same key.
-        open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
-            jobs if the mode was not running yet.
-        tells_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
+        serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
     """
 
     def __init__(
         self,
         *,
         identity: Identity,
-        topology: Topology,
-        keyspaces: Mapping[str, Keyspace],
-        modes: Mapping[str, Mode],
-        frame_modes: Mapping[int, str],
-        operations: Mapping[str, Mapping[str, frozenset[str]]],
-        links: Links,
-        gossip: Gossip,
-        engine: Engine,
-        limits: Limits,
-        metrics: Metrics,
+        context: ModeContext,
+        mode_table: ModeTable,
+        protocols: ClusterProtocols,
         held: HeldOperations | None = None,
-        membership: Membership | None = None,
         watches: Watches | None = None,
-        readiness: Readiness | None = None,
-        gate: FeatureGate | None = None,
-        open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None,
-        tells_digests: bool = False,
+        serves_digests: bool = False,
     ) -> None:
         self.identity = identity
-        self.topology = topology
-        self.keyspaces = keyspaces
-        self.modes = modes
-        self.operations = operations
-        self.links = links
-        self.gossip = gossip
-        self.engine = engine
-        self.limits = limits
-        self.metrics = metrics
+        self.topology = context.topology
+        self.keyspaces = context.keyspaces
+        self.modes = mode_table.modes
+        self.operations = mode_table.operations
+        self.links = context.links
+        self.gossip = protocols.gossip
+        self.engine = context.engine
+        self.limits = context.limits
+        self.metrics = context.metrics
         self.stopping = self._is_closed = False
         # True until the first links are up. Without peers, the node could report keys as absent that others have.
         self.starting = True
@@ -108,17 +117,17 @@ class Node:
         self._held_requests: list[RequestColumns] = []
         self._held_scans: list[ScanRequest] = []
         self._held = held
-        self._membership = membership
+        self._membership = protocols.membership
         self._watches = watches
-        self._readiness = readiness or Readiness(topology, links)
-        self._gate = gate
+        self._readiness = protocols.readiness or Readiness(self.topology, self.links)
+        self._gate = protocols.gate
         # Why a kind of operation is refused. It is empty unless a connected member runs an older version.
         self._unsupported: dict[str, str] = {}
-        self._open = open_keyspace
-        self._serves_digests = tells_digests
-        self._frame_modes = frame_modes
-        self._mode_of = {name: keyspace.mode for name, keyspace in keyspaces.items()}
-        self._single_mode = next(iter(modes.values())) if len(modes) == 1 else None
+        self._open = mode_table.open_keyspace
+        self._serves_digests = serves_digests
+        self._frame_modes = mode_table.frame_modes
+        self._mode_of = {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
+        self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Process one tick and add the resulting effects to ``out``."""

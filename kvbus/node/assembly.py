@@ -17,12 +17,12 @@ from kvbus.core.membership.features import FEATURES
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import Identity, Node
+from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.topology import Topology
 from kvbus.core.topology.change_requests import ChangeRequests
 from kvbus.core.topology.membership import Membership
-from kvbus.core.topology.paxos import PaxosState
+from kvbus.core.topology.paxos import Paxos, PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import Watches
 from kvbus.errors import CorruptionError
@@ -227,16 +227,13 @@ def assemble(
     )  # fmt: skip
     gate = FeatureGate(topology, links, handshake.features)
     held = HeldOperations(config.limits.pending_ops)
+    rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
-        me=me,
-        topology=topology,
-        kept=kept or PaxosState(document=topology.state, voter=""),
-        save=save,
-        rng=Random(f"topology {config.name} {identity.node_id} {identity.incarnation}"),
-        links=links,
+        context,
+        paxos=Paxos(me, kept or PaxosState(document=topology.state, voter=""), save, rng),
+        rng=rng,
         modes=served.modes,
-        wishes=_change_requests(config, context, gate),
-        metrics=metrics,
+        change_requests=_change_requests(config, context, gate),
         has_joined=bool(config.join),
     )
     node = Node(
@@ -248,23 +245,16 @@ def assemble(
             node_ids=handshake.node_ids,
             client_domain=config.client_domain,
         ),
-        topology=topology,
-        keyspaces=keyspaces,
-        modes=served.modes,
-        frame_modes=served.frame_modes,
-        operations=served.operations,
-        open_keyspace=served.open,
-        links=links,
-        gossip=_gossip(config, me, identity),
-        engine=engine,
-        limits=config.limits,
-        metrics=metrics,
+        context=context,
+        mode_table=ModeTable(
+            modes=served.modes, frame_modes=served.frame_modes, operations=served.operations, open_keyspace=served.open
+        ),
+        protocols=ClusterProtocols(
+            gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate
+        ),
         held=held,
-        membership=membership,
         watches=_watches(context, served),
-        readiness=readiness,
-        gate=gate,
-        tells_digests=config.faults_enabled,
+        serves_digests=config.faults_enabled,
     )
     return Assembly(
         node=node,

@@ -17,9 +17,7 @@ from functools import partial
 from math import inf
 from random import Random
 
-from kvbus.core.links import Links
 from kvbus.core.membership.gossip import GOSSIP_JOB
-from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
@@ -34,14 +32,12 @@ from kvbus.core.topology.paxos import (
     PROMISE,
     Change,
     Paxos,
-    PaxosState,
     announcement_frame,
 )
 from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
-from kvbus.core.topology.tables import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError, Unsupported
-from kvbus.ports.mode import Mode
+from kvbus.ports.mode import Mode, ModeContext
 
 KNOWN = 0x31
 """The kind of the frame that reports the epoch of its sender's document."""
@@ -56,40 +52,37 @@ _GATHER_SECONDS = 30.0
 
 
 class Membership:
-    """Keeps ``topology`` up to date with the newest document.
+    """Keeps the node's topology up to date with the newest document.
 
     Args:
-        save: A function that persists the Paxos state.
+        context: The node's short id, topology, links and metrics.
+        paxos: This node's proposer and acceptor for topology documents.
         has_joined: The node received its first document from a member and did not derive it from its configuration.
     """
 
     def __init__(
         self,
+        context: ModeContext,
         *,
-        me: NodeIndex,
-        topology: Topology,
-        kept: PaxosState,
-        save: Callable[[PaxosState], bool],
+        paxos: Paxos,
         rng: Random,
-        links: Links,
         modes: Mapping[str, Mode],
-        wishes: ChangeRequests,
-        metrics: Metrics,
+        change_requests: ChangeRequests,
         has_joined: bool = False,
     ) -> None:
         self._has_joined = has_joined
-        self._me = me
-        self._topology = topology
-        self._links = links
+        self._me = context.me
+        self._topology = context.topology
+        self._links = context.links
         self._modes = modes
-        self._change_requests = wishes
-        self._metrics = metrics
-        self._paxos = Paxos(me, kept, save, rng)
+        self._change_requests = change_requests
+        self._metrics = context.metrics
+        self._paxos = paxos
         # The epoch of the document that each peer is known to have.
         self._peer_epochs: dict[NodeIndex, int] = {}
         self._announce_at = 0.0
         # The epoch of the newest document that this node has sent to all members.
-        self._announced = topology.epoch
+        self._announced = context.topology.epoch
         self._completed: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
         self._removals: dict[Call, ForceRemoval] = {}

@@ -8,18 +8,17 @@ from typing import Any, cast
 import pytest
 
 from kvbus.cli.storage.maintenance import is_compacted, is_flushed
-from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.gossip import Gossip
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import Identity, Node
+from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings
-from kvbus.ports.mode import Limits
+from kvbus.ports.mode import Limits, ModeContext
 from kvbus.sim.disk import MemoryDisk
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus_storage import open_lsm
@@ -33,13 +32,18 @@ CODEC = DigestCodec("c", "")
 def node(engine: Engine) -> Node:
     """Return a node without a keyspace."""
     topology = Topology.first(members=[Member(name="n1", client="", peer="", gossip="")], partitions=4, replicas=1)
-    keyspaces: dict[str, Keyspace] = {}
-    return Node(
-        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1"), topology=topology,
-        keyspaces=keyspaces, modes={}, frame_modes={}, operations={}, links=Links(NodeIndex(0), 1),
-        engine=engine, limits=Limits(), metrics=Metrics(),
-        gossip=Gossip(me=NodeIndex(0), incarnation=1, rng=Random(0), encode=CODEC.encode, decode=CODEC.decode),
+    context = ModeContext(
+        me=NodeIndex(0), topology=topology, keyspaces={}, engine=engine, links=Links(NodeIndex(0), 1), limits=Limits(),
+        metrics=Metrics(), incarnation=1, hold_floor=None,
     )  # fmt: skip
+    return Node(
+        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1"),
+        context=context,
+        mode_table=ModeTable(modes={}, frame_modes={}, operations={}),
+        protocols=ClusterProtocols(
+            gossip=Gossip(me=NodeIndex(0), incarnation=1, rng=Random(0), encode=CODEC.encode, decode=CODEC.decode)
+        ),
+    )
 
 
 def asked(machine: Node, op: str) -> dict[str, int]:

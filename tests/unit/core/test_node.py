@@ -11,7 +11,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.gossip import Gossip
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import Identity, Node
+from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
@@ -41,12 +41,17 @@ def node(*plugin_names: str) -> Node:
     )  # fmt: skip
     modes: dict[str, Mode] = {plugin.name: plugin.create(context) for plugin in plugins}
     return Node(
-        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1.2"), topology=topology,
-        keyspaces=keyspaces, modes=modes, links=links, engine=engine, limits=limits, metrics=metrics,
-        gossip=Gossip(me=NodeIndex(0), incarnation=1, rng=Random(0), encode=CODEC.encode, decode=CODEC.decode),
-        frame_modes={kind: plugin.name for plugin in plugins for kind in plugin.frame_kinds},
-        operations={plugin.name: plugin.operations for plugin in plugins},
-    )  # fmt: skip
+        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1.2"),
+        context=context,
+        mode_table=ModeTable(
+            modes=modes,
+            frame_modes={kind: plugin.name for plugin in plugins for kind in plugin.frame_kinds},
+            operations={plugin.name: plugin.operations for plugin in plugins},
+        ),
+        protocols=ClusterProtocols(
+            gossip=Gossip(me=NodeIndex(0), incarnation=1, rng=Random(0), encode=CODEC.encode, decode=CODEC.decode)
+        ),
+    )
 
 
 def stepped(machine: Node, tick: Tick) -> list[Call]:
