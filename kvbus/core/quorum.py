@@ -7,7 +7,7 @@ data centre.
 A quorum that the request specifies is *strict* (``demanded``), so the request is rejected if the quorum cannot be met.
 By default, the keyspace's own quorums are *best-effort* (``target``), so a node that cannot meet them still replies and
 marks the reply as degraded.
-Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Demands and targets".
+Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Strict and best-effort quorums".
 """
 
 from __future__ import annotations

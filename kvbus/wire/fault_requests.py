@@ -1,4 +1,4 @@
-"""Parsing and validation of fault-injection requests. Source: PROTOCOL.md, "Faults"."""
+"""Parsing and validation of fault-injection requests. Source: PROTOCOL.md, "Fault injection"."""
 
 from __future__ import annotations
 

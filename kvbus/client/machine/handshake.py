@@ -2,7 +2,7 @@
 
 Every new connection begins with a hello. The client sends nothing else until the expected node has responded.
 
-Source: PROTOCOL.md, "Who answers".
+Source: PROTOCOL.md, "Verifying node identity".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A held operation starts when the earlier one is answered. A mode therefore never has to order operations, even while it
 waits for a quorum, forwards to another node or looks for a leader. Adjacent operations in a queue start together if
 they have the same kind and, for writes, the same options.
-Source: PROTOCOL.md, "Order".
+Source: PROTOCOL.md, "Request ordering".
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A tombstone keeps an old value from being resurrected, so it may be removed only
 Once a record has been deleted or expired for the grace period, an owner asks *every* member about it. The owner asks a
 second time after a pause, when all frames that the members had sent by the first round have been delivered. If every
 member has exactly this record or no record in both rounds, all members purge it, unless it has changed since. Source:
-PEER_PROTOCOL.md, "Collection".
+PEER_PROTOCOL.md, "Tombstone garbage collection".
 
 The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts it
 too, because the first owner may have lost the record. A node that purges a record slightly earlier than another may
