@@ -40,7 +40,7 @@ from kvbus.runtime.scheduler import Scheduler
 from kvbus.runtime.systemd import notify_ready
 from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import check_addresses
-from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
+from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
 
 _WARNING_EVENTS = ("damaged", "job_failed", "read_only")
@@ -192,19 +192,18 @@ class Server:
 
     def _open_transport(self, assembly: Assembly, listen: Addresses) -> ZmqTransport:
         config, directory, handshake = self._config, self._directory, assembly.handshake
+        keys, limits = Path(config.keys) if config.keys else None, config.limits
         return ZmqTransport(
-            listen=listen,
-            topology=directory.topology,
-            me=assembly.node.identity.me,
-            handshake=handshake,
-            intake=assembly.intake,
-            request_bytes=config.limits.request_bytes,
-            reply_bytes=config.limits.reply_bytes,
+            NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
+            ClientSide(intake=assembly.intake, request_bytes=limits.request_bytes, reply_bytes=limits.reply_bytes),
+            PeerSide(
+                me=assembly.node.identity.me,
+                topology=directory.topology,
+                handshake=handshake,
+                on_known=lambda: directory.remember_peers(handshake),
+            ),
             metrics=self._metrics,
             log=self._event,
-            on_known=lambda: directory.remember_peers(handshake),
-            faults_enabled=config.faults_enabled,
-            keys=Path(config.keys) if config.keys else None,
         )
 
     def _check_modes(self, engine: Engine) -> None:

@@ -9,7 +9,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.ports.mode import Limits
-from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
+from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.dns import Resolve, resolve
 from kvbus.wire.client_requests import Intake
 from kvbus.wire.handshake import Handshake
@@ -53,18 +53,12 @@ def open_transport(
         epoch=1,
         agreement="same",
     )
+    listen = listen or Addresses(client=member.client, peer=member.peer, gossip=member.gossip)
+    handshake = Handshake(hello, topology.index, {}, joined=True)
     return ZmqTransport(
-        listen=listen or Addresses(client=member.client, peer=member.peer, gossip=member.gossip),
-        topology=topology,
-        me=NodeIndex(me),
-        handshake=Handshake(hello, topology.index, {}, joined=True),
-        intake=Intake({}, Limits()),
-        request_bytes=1 << 20,
-        reply_bytes=1 << 20,
+        NetworkSettings(listen=listen, keys=keys, faults_enabled=faults_enabled, resolve=resolve),
+        ClientSide(intake=Intake({}, Limits()), request_bytes=1 << 20, reply_bytes=1 << 20),
+        PeerSide(me=NodeIndex(me), topology=topology, handshake=handshake, on_known=lambda: None),
         metrics=metrics,
         log=lambda event, fields: None,
-        on_known=lambda: None,
-        faults_enabled=faults_enabled,
-        resolve=resolve,
-        keys=keys,
     )

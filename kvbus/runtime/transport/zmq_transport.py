@@ -55,45 +55,65 @@ class Addresses:
     gossip: str
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NetworkSettings:
+    """Where the node listens and how it connects.
+
+    Attributes:
+        keys: The directory of the cluster's credentials. If it is None, all traffic is in plain text.
+        faults_enabled: Whether clients may inject faults into this node's links.
+        resolve: The function that resolves host names. It may block.
+    """
+
+    listen: Addresses
+    keys: Path | None = None
+    faults_enabled: bool = False
+    resolve: Resolve = resolve
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ClientSide:
+    """The parser of client requests, and the size limits of requests and replies."""
+
+    intake: Intake
+    request_bytes: int
+    reply_bytes: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class PeerSide:
+    """The members to connect to and the handshake that verifies them. ``on_known`` saves what the handshake learned."""
+
+    me: NodeIndex
+    topology: Topology
+    handshake: Handshake
+    on_known: Callable[[], None]
+
+
 class ZmqTransport:
     """All sockets of one node. No method blocks.
 
     Between a link's ``up`` and its next ``down``, frames arrive in order and at most once. Frames that are in flight
     when a link goes down may be lost without notice.
 
-    Args:
-        faults_enabled: Whether clients may inject faults into this node's links.
-        resolve: The function that resolves host names. It may block.
-        keys: The directory of the cluster's credentials. If it is None, all traffic is in plain text.
-
     Attributes:
-        more_waits: Whether the last :meth:`receive` may have left input behind. No descriptor will signal that input.
+        has_pending_input: Whether the last :meth:`receive` may have left input behind. No descriptor will signal it.
     """
 
     def __init__(
-        self,
-        *,
-        listen: Addresses,
-        topology: Topology,
-        me: NodeIndex,
-        handshake: Handshake,
-        intake: Intake,
-        request_bytes: int,
-        reply_bytes: int,
-        metrics: Metrics,
-        log: Log,
-        on_known: Callable[[], None],
-        faults_enabled: bool = False,
-        resolve: Resolve = resolve,
-        keys: Path | None = None,
+        self, network: NetworkSettings, client_side: ClientSide, peer_side: PeerSide, *, metrics: Metrics, log: Log
     ) -> None:
+        listen, keys, intake = network.listen, network.keys, client_side.intake
+        me, topology, handshake = peer_side.me, peer_side.topology, peer_side.handshake
         self._context = open_context()
         self._intake = intake
         self._handshake = handshake
         self._metrics = metrics
         self._log = log
         self.has_pending_input = False
-        clients = SocketSettings(message_bytes=request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_WAITING_REPLIES)
+        clients = SocketSettings(
+            message_bytes=client_side.request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_WAITING_REPLIES
+        )
         peers = SocketSettings(message_bytes=MAX_FRAME_BYTES)
         self._client_socket = open_socket(self._context, zmq.ROUTER, clients)
         self._peer_socket = open_socket(self._context, zmq.ROUTER, peers)
@@ -116,12 +136,12 @@ class ZmqTransport:
         # The peer and gossip addresses of the members to which this node connects.
         self._addresses: dict[NodeIndex, tuple[str, str]] = {}
         names = self._names = [member.name for member in topology.members]
-        self._faults = LinkFaults(names[me], names, Random()) if faults_enabled else None
+        self._faults = LinkFaults(names[me], names, Random()) if network.faults_enabled else None
         peer_port = PeerPort if self._faults is None else partial(FaultyPeerPort, self._faults)
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
         show_key = no_key if self._authenticator is None else self._authenticator.keys.configure_client
-        self._dialer = partial(Dialer, Resolver(resolve), log, show_key=show_key)
-        self._clients = ClientPort(self._client_socket, intake, reply_bytes, metrics, self._connections)
+        self._dialer = partial(Dialer, Resolver(network.resolve), log, show_key=show_key)
+        self._clients = ClientPort(self._client_socket, intake, client_side.reply_bytes, metrics, self._connections)
         self._peers = peer_port(
             self._context,
             self._peer_socket,
@@ -130,7 +150,7 @@ class ZmqTransport:
             dialer=self._dialer,
             handshake=handshake,
             log=log,
-            on_known=on_known,
+            on_known=peer_side.on_known,
         )
         self._gossip = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
