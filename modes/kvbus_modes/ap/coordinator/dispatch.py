@@ -19,6 +19,7 @@ from kvbus.ports.mode import ModeContext
 from kvbus.wire.client_requests import Intake, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus_modes.ap.alarm import Alarm
+from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.explain import Explainer
 from kvbus_modes.ap.coordinator.forwarding import Forwarder, split_requests
 from kvbus_modes.ap.coordinator.reads import ReadCoordinator
@@ -26,12 +27,8 @@ from kvbus_modes.ap.coordinator.replies import TOKEN, Replies, overloaded
 from kvbus_modes.ap.coordinator.scans import ScanCoordinator
 from kvbus_modes.ap.coordinator.sloppy_quorum import FallbackSelector
 from kvbus_modes.ap.coordinator.writes import WriteCoordinator
-from kvbus_modes.ap.replica.corrupt_records import Repairs
 from kvbus_modes.ap.replica.hints import Hints
-from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.relays import Relays
-from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.siblings import EpochLease
 
 OPERATIONS: Mapping[str, frozenset[str]] = {
     "get": frozenset({"r", "pr", "cl", "receipt", "explain"}),
@@ -49,61 +46,29 @@ class Coordinator:
         self,
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
+        local: LocalData,
         *,
-        replica: Replica,
-        repairs: Repairs,
         hints: Hints,
         relays: Relays,
-        lease: EpochLease,
         alarm: Alarm,
-        ownership: Ownership,
         new_batch: Callable[[], BatchId],
     ) -> None:
         topology, links = context.topology, context.links
         self._me, self._links, self._topology = context.me, links, topology
         self._limits, self._metrics = context.limits, context.metrics
         self._keyspaces = keyspaces
-        self._ownership, self._new_batch = ownership, new_batch
+        self._ownership, self._new_batch = local.ownership, new_batch
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
         self._fallbacks = FallbackSelector(links, topology)
         self._intake = Intake(dict.fromkeys(keyspaces, ServedKeyspace("ap", TOKEN, OPERATIONS)), context.limits)
         self.answers = Replies(links, topology, context.limits.reply_bytes, context.metrics)
+        env = BatchEnv(new_batch=new_batch, links=links, alarm=alarm, replies=self.answers, metrics=context.metrics)
         self.writes = WriteCoordinator(
-            replica=replica,
-            repairs=repairs,
-            hints=hints,
-            relays=relays,
-            hand_over=self._forward_corrupt,
-            lease=lease,
-            links=links,
-            answers=self.answers,
-            alarm=alarm,
-            metrics=context.metrics,
-            ownership=ownership,
-            sibling_cap=context.limits.siblings,
-            new_batch=new_batch,
+            local, env, hints=hints, relays=relays, hand_over=self._forward_corrupt, sibling_cap=context.limits.siblings
         )
-        self.reads = ReadCoordinator(
-            replica=replica,
-            repairs=repairs,
-            links=links,
-            answers=self.answers,
-            alarm=alarm,
-            metrics=context.metrics,
-            ownership=ownership,
-            explain=Explainer(context.me, topology, self.answers.guarantee).explain,
-            new_batch=new_batch,
-        )
-        self.scans = ScanCoordinator(
-            replica=replica,
-            links=links,
-            answers=self.answers,
-            alarm=alarm,
-            ownership=ownership,
-            topology=topology,
-            reply_bytes=context.limits.reply_bytes,
-            new_batch=new_batch,
-        )
+        explainer = Explainer(context.me, topology, self.answers.guarantee)
+        self.reads = ReadCoordinator(local, env, explain=explainer.explain)
+        self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
         self.forwarding = Forwarder(links=links, answers=self.answers, alarm=alarm, topology=topology)
 
     def open(self, keyspace: Keyspace) -> None:

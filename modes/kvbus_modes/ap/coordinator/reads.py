@@ -17,18 +17,17 @@ from functools import partial
 
 from kvbus.core.columns import pack_column
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Links
 from kvbus.core.locator import Located
-from kvbus.core.metrics import Metrics
 from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly, RequestTimeout, TooLarge, TooManySiblings
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
+from kvbus_modes.ap.alarm import SWEEP_SECONDS, round_up_to
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch, QuorumState
+from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.read_repair import merge_optional, stale_answers
-from kvbus_modes.ap.coordinator.replies import MODE, Replies, note_ttls
+from kvbus_modes.ap.coordinator.replies import MODE, note_ttls
 from kvbus_modes.ap.coordinator.sloppy_quorum import includes_owner, no_owner_error
 from kvbus_modes.ap.frames import (
     EXPLAIN,
@@ -40,9 +39,7 @@ from kvbus_modes.ap.frames import (
     fitting_prefix,
     write_payload,
 )
-from kvbus_modes.ap.replica.corrupt_records import Repairs
-from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
-from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.replica.ownership import mark_unreadable
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.siblings import read_column
 
@@ -117,29 +114,17 @@ Explain = Callable[["ReadBatch", Keyspace, Records, int], dict[str, object]]
 class ReadCoordinator:
     """All read batches that this node coordinates."""
 
-    def __init__(
-        self,
-        *,
-        replica: Replica,
-        repairs: Repairs,
-        links: Links,
-        answers: Replies,
-        alarm: Alarm,
-        metrics: Metrics,
-        ownership: Ownership,
-        explain: Explain,
-        new_batch: Callable[[], BatchId],
-    ) -> None:
-        self._replica = replica
-        self._repairs = repairs
-        self._links = links
-        self._answers = answers
-        self._alarm = alarm
-        self._metrics = metrics
-        self._ownership = ownership
+    def __init__(self, local: LocalData, env: BatchEnv, *, explain: Explain) -> None:
+        self._replica = local.replica
+        self._repairs = local.repairs
+        self._links = env.links
+        self._answers = env.replies
+        self._alarm = env.alarm
+        self._metrics = env.metrics
+        self._ownership = local.ownership
         self._explain = explain
-        self._new_batch = new_batch
-        self._me = links.me
+        self._new_batch = env.new_batch
+        self._me = env.links.me
         self.open: dict[BatchId, ReadBatch] = {}
         # Batches that have not been sent to any replica yet. They are not in ``open``.
         self.unasked: deque[ReadBatch] = deque()

@@ -20,7 +20,6 @@ from struct import error as struct_error
 from struct import unpack_from
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, Keyspace, partition_of_key
-from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects
@@ -28,13 +27,10 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import BadRequest, ClientError, CorruptionError, PeerProtocolError, RequestTimeout, TooManySiblings
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
-from kvbus_modes.ap.coordinator.replies import Replies
+from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, scan_payload
-from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
-from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
 
@@ -102,27 +98,16 @@ class ScanBatch(Batch):
 class ScanCoordinator:
     """All scans that this node coordinates."""
 
-    def __init__(
-        self,
-        *,
-        replica: Replica,
-        links: Links,
-        answers: Replies,
-        alarm: Alarm,
-        ownership: Ownership,
-        topology: Topology,
-        reply_bytes: int,
-        new_batch: Callable[[], BatchId],
-    ) -> None:
-        self._replica = replica
-        self._links = links
-        self._answers = answers
-        self._alarm = alarm
-        self._ownership = ownership
+    def __init__(self, local: LocalData, env: BatchEnv, *, topology: Topology, reply_bytes: int) -> None:
+        self._replica = local.replica
+        self._links = env.links
+        self._answers = env.replies
+        self._alarm = env.alarm
+        self._ownership = local.ownership
         self._topology = topology
         self._reply_bytes = reply_bytes
-        self._new_batch = new_batch
-        self._me = links.me
+        self._new_batch = env.new_batch
+        self._me = env.links.me
         self.open: dict[BatchId, ScanBatch] = {}
         # The batches in ``open`` that are waiting to start their next run, in FIFO order.
         self.queue: deque[ScanBatch] = deque()

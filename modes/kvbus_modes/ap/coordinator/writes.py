@@ -16,31 +16,26 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Links
 from kvbus.core.locator import Located
-from kvbus.core.metrics import Metrics
 from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.contested_keys import ContestedKeys
+from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.new_versions import VersionFactory
-from kvbus_modes.ap.coordinator.replies import MODE, Replies
+from kvbus_modes.ap.coordinator.replies import MODE
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error, unknown_deletes
 from kvbus_modes.ap.coordinator.write_batch import Versions, WriteBatch
 from kvbus_modes.ap.coordinator.write_columns import blind_deletes, reduce_deadline
 from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, write_digest, write_payload
-from kvbus_modes.ap.replica.corrupt_records import Repairs
 from kvbus_modes.ap.replica.hints import Hints
-from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.relays import Relays
-from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import DOT_BEGIN, DOT_END
-from kvbus_modes.ap.versions.siblings import EpochLease, has_dot, merge
+from kvbus_modes.ap.versions.siblings import has_dot, merge
 
 _FRAME_BYTES = 8 << 20
 """A larger batch is split into several frames, because a frame over 32 MiB would be dropped."""
@@ -60,37 +55,30 @@ class WriteCoordinator:
 
     def __init__(
         self,
+        local: LocalData,
+        env: BatchEnv,
         *,
-        replica: Replica,
-        repairs: Repairs,
         hints: Hints,
         relays: Relays,
         hand_over: Callable[[Located, float, Effects], None],
-        lease: EpochLease,
-        links: Links,
-        answers: Replies,
-        alarm: Alarm,
-        metrics: Metrics,
-        ownership: Ownership,
         sibling_cap: int,
-        new_batch: Callable[[], BatchId],
     ) -> None:
-        self._replica = replica
-        self._repairs = repairs
+        self._replica = local.replica
+        self._repairs = local.repairs
         self._hints = hints
         self._hand_over = hand_over
-        self._lease = lease
-        self._links = links
-        self._answers = answers
-        self._alarm = alarm
-        self._metrics = metrics
-        self._ownership = ownership
+        self._lease = local.lease
+        self._links = env.links
+        self._answers = env.replies
+        self._alarm = env.alarm
+        self._metrics = env.metrics
+        self._ownership = local.ownership
         self._relays = relays
         self._new_versions = VersionFactory(
-            replica=replica, lease=lease, answers=answers, metrics=metrics, sibling_cap=sibling_cap
+            replica=local.replica, lease=local.lease, answers=env.replies, metrics=env.metrics, sibling_cap=sibling_cap
         )
-        self._new_batch = new_batch
-        self._me = links.me
+        self._new_batch = env.new_batch
+        self._me = env.links.me
         self._contested = ContestedKeys()
         self.open: dict[BatchId, WriteBatch] = {}
 

@@ -1,0 +1,37 @@
+"""The dependencies that the coordinators of writes, reads and scans share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvbus.core.links import Links
+from kvbus.core.metrics import Metrics
+from kvbus.core.types import BatchId
+from kvbus_modes.ap.alarm import Alarm
+from kvbus_modes.ap.coordinator.replies import Replies
+from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.siblings import EpochLease
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LocalData:
+    """This node's data: its records, the partitions that it owns, its epoch lease and the repair of corrupt records."""
+
+    replica: Replica
+    ownership: Ownership
+    lease: EpochLease
+    repairs: Repairs
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class BatchEnv:
+    """The services for a batch in flight: a new id, the peer links, the timer, the client replies and the metrics."""
+
+    new_batch: Callable[[], BatchId]
+    links: Links
+    alarm: Alarm
+    replies: Replies
+    metrics: Metrics
