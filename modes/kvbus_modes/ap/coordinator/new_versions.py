@@ -8,7 +8,6 @@ from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
 from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.coordinator.write_batch import Versions
-from kvbus_modes.ap.coordinator.write_columns import first_context_per_key
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.overwrites import overwrite
 from kvbus_modes.ap.versions.record import ONE_SIBLING
@@ -39,7 +38,7 @@ class VersionFactory:
         fresh: dict[bytes, bytes] | None = None
         contexts = columns.contexts
         if len(set(keys)) != len(keys):
-            fresh, contexts = {}, first_context_per_key(keys, contexts)
+            fresh, contexts = {}, _first_context_per_key(keys, contexts)
         records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._lease)
         refused: dict[int, None] = {}
         siblings = self._metrics.siblings
@@ -65,3 +64,12 @@ class VersionFactory:
         if refused:
             versions = versions.select([index for index in range(len(keys)) if index not in refused])
         return versions
+
+
+def _first_context_per_key(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
+    """Return the contexts, with the empty context for every operation on a key after the first.
+
+    This keeps later operations off the fast path, because they must build on the record that the first one creates.
+    """
+    first = dict(zip(reversed(keys), range(len(keys) - 1, -1, -1), strict=True))
+    return [context if first[key] == at else b"" for at, (key, context) in enumerate(zip(keys, contexts, strict=True))]

@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import ceil
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
+from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
@@ -29,7 +31,6 @@ from kvbus_modes.ap.coordinator.new_versions import VersionFactory
 from kvbus_modes.ap.coordinator.replies import MODE
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error, unknown_deletes
 from kvbus_modes.ap.coordinator.write_batch import Versions, WriteBatch
-from kvbus_modes.ap.coordinator.write_columns import blind_deletes, reduce_deadline
 from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, write_digest, write_payload
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
@@ -89,7 +90,7 @@ class WriteCoordinator:
 
         A write to a corrupt local record waits for its repair. If the repair fails, another replica coordinates it.
         """
-        if 0 < len(blind := blind_deletes(located.columns)) < len(located.engine_keys):
+        if 0 < len(blind := _blind_deletes(located.columns)) < len(located.engine_keys):
             # The flag for deletes with an empty context applies to a whole frame, so they need their own batch.
             for chosen in (sorted(set(range(len(located.engine_keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
@@ -122,7 +123,7 @@ class WriteCoordinator:
         now: float,
         out: Effects,
     ) -> None:
-        reduce_deadline(located.columns, now - begun)
+        _reduce_deadline(located.columns, now - begun)
         if lost is None:
             self._hand_over(located, now, out)
             return
@@ -182,7 +183,7 @@ class WriteCoordinator:
         self.open[batch.id] = batch
         self._alarm.wake_by(batch.deadline)
         digest = NO_DIGEST if previous is None else write_digest(payload, previous)
-        flags = COUNTS | SAW_NOTHING if blind_deletes(columns) else COUNTS
+        flags = COUNTS | SAW_NOTHING if _blind_deletes(columns) else COUNTS
         if None in columns.contexts and not versions.again:
             flags |= REPLACES
         self._send(batch, flags, digest + payload, now, out)
@@ -344,6 +345,20 @@ class WriteCoordinator:
             return
         part = versions.located.select(list(known))
         batch.keep([index for index in range(len(keys)) if index not in known])
-        reduce_deadline(part.columns, now - batch.started)
+        _reduce_deadline(part.columns, now - batch.started)
         anew = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
         self._replicate(anew._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
+
+
+def _blind_deletes(columns: RequestColumns) -> list[int]:
+    """Return the indices of the deletes whose causal context is empty."""
+    if None not in columns.values:
+        return []
+    operations = enumerate(zip(columns.values, columns.contexts, strict=True))
+    return [index for index, (value, context) in operations if value is None and context == b""]
+
+
+def _reduce_deadline(columns: RequestColumns, seconds: float) -> None:
+    """Subtract ``seconds`` of waiting from the operations' deadline, leaving at least 1 ms."""
+    left_ms = columns.options.deadline_ms - ceil(seconds * 1000)
+    columns.options = columns.options._replace(deadline_ms=max(left_ms, 1))
