@@ -212,8 +212,8 @@ class Group:
         """Return when this replica last knew of a leader with a majority, or its start time if it never has."""
         return self._led_at if self.lead is None else self.lead.heard_at(now)
 
-    def transfer_leadership(self, to: NodeIndex, now: float, out: Output) -> bool:
-        """Start a leader transfer to ``to``, and return whether it was started.
+    def transfer_leadership(self, target: NodeIndex, now: float, out: Output) -> bool:
+        """Start a leader transfer to ``target``, and return whether it was started.
 
         The target must be a voter that is nearly up to date. The leader stops accepting proposals, and sends TimeoutNow
         when the target has all entries.
@@ -221,9 +221,9 @@ class Group:
         Source: Ongaro's thesis, 3.10.
         """
         lead = self.lead
-        if lead is None or not self.accepts_proposals(now) or not lead.is_nearly_caught_up(to):
+        if lead is None or not self.accepts_proposals(now) or not lead.is_nearly_caught_up(target):
             return False
-        lead.transfer_deadline, lead.transfer_target = now + self._timing.election, to
+        lead.transfer_deadline, lead.transfer_target = now + self._timing.election, target
         self._send_timeout_now(lead, out)
         return True
 
@@ -312,14 +312,14 @@ class Group:
         log, is_newer = self.log, message.term > self.log.term
         is_led = self.lead is not None or now < self._heard_at + self._timing.election
         is_heard = message.is_handover or not is_led
-        is_given = is_heard and log.grant_vote(peer, message)
+        is_granted = is_heard and log.grant_vote(peer, message)
         if is_heard and not message.is_trial:
             if is_newer:
                 self._become_follower(now, None, out, keeps_waiting=True)
-            if is_given:
+            if is_granted:
                 self._reset_election_timer(now)
-        term = message.term if is_given else log.term
-        self._send(out, peer, VoteResponse(term, is_given, message.is_trial, log.learner), log.state_lsn)
+        term = message.term if is_granted else log.term
+        self._send(out, peer, VoteResponse(term, is_granted, message.is_trial, log.learner), log.state_lsn)
 
     # ── elections ──
 
@@ -333,9 +333,9 @@ class Group:
             return
         self._ballot = VoteTally(self._size, is_trial=True)
         log = self.log
-        question = RequestVote(log.term + 1, log.last, log.term_at(log.last), is_trial=True)
+        request = RequestVote(log.term + 1, log.last, log.term_at(log.last), is_trial=True)
         for peer in self._peers:
-            self._send(out, peer, question, log.state_lsn)
+            self._send(out, peer, request, log.state_lsn)
         self._count_vote(self.me, log.learner > 0, now, out)
 
     def _campaign(self, now: float, out: Output, *, is_handover: bool = False) -> None:
@@ -347,9 +347,9 @@ class Group:
             return
         self._become_follower(now, None, out)
         self._ballot = VoteTally(self._size, is_trial=False)
-        question = RequestVote(log.term, log.last, log.term_at(log.last), is_handover=is_handover)
+        request = RequestVote(log.term, log.last, log.term_at(log.last), is_handover=is_handover)
         for peer in self._peers:
-            self._send(out, peer, question, log.state_lsn)
+            self._send(out, peer, request, log.state_lsn)
 
     def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""

@@ -162,11 +162,11 @@ class Leader:
         dispensable = self.trimmable_index()
         self._log.trim_if_worthwhile(dispensable)
         if now >= self.beat_at:
-            told = commit, dispensable, [(each.match, each.learner) for each in self.followers.values()]
-            is_quiet = told == self._last_heartbeat and all(
+            heartbeat_state = commit, dispensable, [(each.match, each.learner) for each in self.followers.values()]
+            is_quiet = heartbeat_state == self._last_heartbeat and all(
                 each.match == self._log.last for each in self.followers.values()
             )
-            self._earliest_heartbeat_at, self._last_heartbeat = now + timing.heartbeat, told
+            self._earliest_heartbeat_at, self._last_heartbeat = now + timing.heartbeat, heartbeat_state
             self.beat_at = next_period(now, timing.quiet) if is_quiet else self._earliest_heartbeat_at
         self.round += 1
         self.has_new_reads = False

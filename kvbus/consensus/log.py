@@ -190,19 +190,19 @@ class GroupLog:
         self.state_lsn = self._log.save_hard_state(self._group, HardState(term, vote))
         self.term, self.vote = term, vote
 
-    def grant_vote(self, candidate: NodeIndex, question: RequestVote) -> bool:
+    def grant_vote(self, candidate: NodeIndex, request: RequestVote) -> bool:
         """Return whether to vote for ``candidate``. Persist the term and the vote unless this is a pre-vote.
 
         Raises:
             ReadOnly: The disk is full. Nothing was saved.
         """
-        is_complete = (question.last_term, question.last_index) >= (self.term_at(self.last), self.last)
-        vote = self.vote if question.term == self.term else 0
-        is_given = is_complete and question.term >= self.term and vote in (0, candidate + 1)
-        new_vote = candidate + 1 if is_given else vote
-        if not question.is_trial and (question.term > self.term or new_vote != vote):
-            self.save(question.term, new_vote)
-        return is_given
+        is_complete = (request.last_term, request.last_index) >= (self.term_at(self.last), self.last)
+        vote = self.vote if request.term == self.term else 0
+        is_granted = is_complete and request.term >= self.term and vote in (0, candidate + 1)
+        new_vote = candidate + 1 if is_granted else vote
+        if not request.is_trial and (request.term > self.term or new_vote != vote):
+            self.save(request.term, new_vote)
+        return is_granted
 
     def append(self, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> None:
         """Write ``entries`` starting at index ``first``, and discard any existing entries from that index on.
