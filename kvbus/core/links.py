@@ -244,13 +244,13 @@ class Links:
         order among replicas of equal rank.
         """
         reachable, responsive = self._up, self.responsive(now)
-        near = replicas.dc_masks.get(self.dc, 0)
+        local_mask = replicas.dc_masks.get(self.dc, 0)
         peers = [node for node in replicas.nodes if node != self.me and reachable >> node & 1]
         if len(peers) > 1:
             start = turn % len(peers)
             peers = peers[start:] + peers[:start]
-            if reachable != responsive or replicas.mask != near:
-                peers.sort(key=lambda node: (responsive >> node & 1, near >> node & 1))
+            if reachable != responsive or replicas.mask != local_mask:
+                peers.sort(key=lambda node: (responsive >> node & 1, local_mask >> node & 1))
         if replicas.mask >> self.me & 1:
             peers.append(self.me)
         return peers

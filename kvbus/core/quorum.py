@@ -97,11 +97,11 @@ class Requirement(NamedTuple):
         for mask, count in self.clauses:
             reachable = (alive & mask).bit_count()
             if reachable < count:
-                there = mask.bit_count()
+                replica_count = mask.bit_count()
                 fix = (
                     "lower the quorum or restore the others"
-                    if count <= there
-                    else f"only {there} exist, so lower the quorum"
+                    if count <= replica_count
+                    else f"only {replica_count} exist, so lower the quorum"
                 )
                 return NoQuorum(
                     f"{count} replicas are required, but {reachable} can be reached from this node; {fix}",
@@ -139,8 +139,8 @@ def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tu
     """
     if isinstance(target, int):
         return ((replicas.mask, min(target, len(replicas.nodes))),)
-    is_near = bool(replicas.dc_masks.get(local_dc))
-    return level_clauses(target if is_near else target.removeprefix("local_"), replicas, local_dc)
+    has_local_replicas = bool(replicas.dc_masks.get(local_dc))
+    return level_clauses(target if has_local_replicas else target.removeprefix("local_"), replicas, local_dc)
 
 
 def needed_for(target: int | str, replicas: ReplicaSet, local_dc: str) -> int:

@@ -36,7 +36,7 @@ def parse_partition(text: str, names: Sequence[str]) -> list[LinkDirection]:
     if len(sides) == 1:
         sides.append([name for name in names if name not in sides[0]])
     named = dict.fromkeys(name for side in sides for name in side)
-    ways = [
+    directions = [
         (sender, receiver)
         for sender in names
         for receiver in names
@@ -45,9 +45,9 @@ def parse_partition(text: str, names: Sequence[str]) -> list[LinkDirection]:
         and sender != receiver
         and not any(sender in side and receiver in side for side in sides)
     ]
-    if not ways:
+    if not directions:
         raise ConfigError(f"{text!r} does not separate any nodes; {_SYNTAX_HINT}")
-    return ways
+    return directions
 
 
 def parse_directions(text: str, names: Sequence[str]) -> list[LinkDirection]:
@@ -60,10 +60,10 @@ def parse_directions(text: str, names: Sequence[str]) -> list[LinkDirection]:
     if len(parts) != 2:
         raise ConfigError(f"{text!r} is not a valid direction; {_SYNTAX_HINT}")
     senders, receivers = ([*names] if part.strip() == "*" else _members(part, names) for part in parts)
-    ways = [(sender, receiver) for sender in senders for receiver in receivers if sender != receiver]
-    if not ways:
+    directions = [(sender, receiver) for sender in senders for receiver in receivers if sender != receiver]
+    if not directions:
         raise ConfigError(f"{text!r} leads from a node to itself; {_SYNTAX_HINT}")
-    return ways
+    return directions
 
 
 def _members(part: str, names: Sequence[str]) -> list[str]:

@@ -86,10 +86,10 @@ class FailureDetector:
             if heartbeat > latest.get(member, UNHEARD) and member != self._me:
                 latest[member] = heartbeat
                 self._increased_in_round[member] = self._round
-        said_at = heartbeats[sender]
-        if sender not in self._suspicions or said_at >= self._suspicions[sender][0]:
-            word = {NodeIndex(i): heartbeats[i] for i in range(suspected.bit_length()) if suspected >> i & 1}
-            self._suspicions[sender] = said_at, word
+        sender_heartbeat = heartbeats[sender]
+        if sender not in self._suspicions or sender_heartbeat >= self._suspicions[sender][0]:
+            suspicions = {NodeIndex(i): heartbeats[i] for i in range(suspected.bit_length()) if suspected >> i & 1}
+            self._suspicions[sender] = sender_heartbeat, suspicions
 
     def verdict(self, member: NodeIndex) -> Verdict:
         """Return the status of ``member``, ignoring the reports of witnesses that this node suspects."""
@@ -98,8 +98,8 @@ class FailureDetector:
             return Verdict("up", ())
         witnesses = [
             witness
-            for witness, (_, word) in self._suspicions.items()
-            if word.get(member) == known and not self.suspects(witness)
+            for witness, (_, suspicions) in self._suspicions.items()
+            if suspicions.get(member) == known and not self.suspects(witness)
         ]
         if self.suspects(member):
             witnesses.append(self._me)

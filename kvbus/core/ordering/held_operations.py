@@ -53,16 +53,16 @@ class HeldOperations:
                 self._orders = {name: each for name, each in self._orders.items() if each.open}
             order = self._orders[client] = KeyOrder()
         call.order = order
-        under_way = order.open
-        if not under_way or under_way.keys().isdisjoint(keys):
+        in_flight = order.open
+        if not in_flight or in_flight.keys().isdisjoint(keys):
             if len(keys) == 1:
-                under_way[keys[0]] = call.kind
+                in_flight[keys[0]] = call.kind
                 call.keys = keys
                 return True
             fresh = dict.fromkeys(keys, call.kind)
             call.keys = keys if len(fresh) == len(keys) else list(fresh)
-            if under_way:
-                under_way.update(fresh)
+            if in_flight:
+                in_flight.update(fresh)
             else:
                 order.open = fresh
             return True

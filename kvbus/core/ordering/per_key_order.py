@@ -53,20 +53,20 @@ class KeyOrder(Generic[Item]):
 
     def finish(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Record that one operation on each of ``keys`` has finished, and return the keys whose next one must start."""
-        under_way, beside, behind = self.open, self._beside, self._behind
-        if not beside and not behind:
-            if len(keys) == len(under_way):
-                under_way.clear()
+        in_flight, concurrent, behind = self.open, self._beside, self._behind
+        if not concurrent and not behind:
+            if len(keys) == len(in_flight):
+                in_flight.clear()
             else:
                 for key in keys:
-                    del under_way[key]
+                    del in_flight[key]
             return ()
         due: list[bytes] = []
         for key in keys:
-            if beside and key in beside:
+            if concurrent and key in concurrent:
                 self._finish_concurrent(key)
             else:
-                del under_way[key]
+                del in_flight[key]
                 if behind and key in behind:
                     due.append(key)
         return due

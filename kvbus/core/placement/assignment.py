@@ -70,10 +70,10 @@ class Assignment:
         """Return whether ``node`` may fill an open slot of ``partition``."""
         return node not in self.holders[partition] and self._rack_may_fill(partition, self._racks[node])
 
-    def may_replace(self, partition: int, giver: int, taker: int) -> bool:
-        """Return whether the replica of ``partition`` may move from node ``giver`` to node ``taker``."""
-        return taker not in self.holders[partition] and self._may_swap(
-            partition, self._racks[giver], self._racks[taker]
+    def may_replace(self, partition: int, source: int, target: int) -> bool:
+        """Return whether the replica of ``partition`` may move from node ``source`` to node ``target``."""
+        return target not in self.holders[partition] and self._may_swap(
+            partition, self._racks[source], self._racks[target]
         )
 
     def misplaced(self, partition: int) -> list[int]:
@@ -89,17 +89,17 @@ class Assignment:
             return []
         return [node for node in self.holders[partition] if bad[self._racks[node]]]
 
-    def fill(self, partition: int, limits: Sequence[int], gives: Rule) -> bool:
-        """Fill one open slot of ``partition``, moving replicas as ``gives`` allows. Return False if impossible."""
-        return self._augment([self._partition_vertex(partition)], limits, gives, allow_all)
+    def fill(self, partition: int, limits: Sequence[int], may_release: Rule) -> bool:
+        """Fill an open slot of ``partition``, moving replicas as ``may_release`` allows. Return False if impossible."""
+        return self._augment([self._partition_vertex(partition)], limits, may_release, allow_all)
 
-    def relieve(self, nodes: Iterable[int], limits: Sequence[int], gives: Rule, takes: Rule) -> bool:
+    def relieve(self, nodes: Iterable[int], limits: Sequence[int], may_release: Rule, may_accept: Rule) -> bool:
         """Shift one replica of load from one of ``nodes`` to a node below its limit. Return False if impossible."""
-        return self._augment(list(nodes), limits, gives, takes)
+        return self._augment(list(nodes), limits, may_release, may_accept)
 
-    def reachable_nodes(self, partition: int, gives: Rule) -> list[int]:
+    def reachable_nodes(self, partition: int, may_release: Rule) -> list[int]:
         """Return the nodes that could absorb the additional load of one more replica of ``partition``."""
-        _, parents = self._search([self._partition_vertex(partition)], [0] * len(self.held), gives, allow_all)
+        _, parents = self._search([self._partition_vertex(partition)], [0] * len(self.held), may_release, allow_all)
         return [vertex for vertex in parents if vertex < len(self.held)]
 
     def _partition_vertex(self, partition: int) -> int:
@@ -120,14 +120,14 @@ class Assignment:
             return False
         return count < self._rule.floors[rack] or self.open_slots(partition) > self._deficit(partition)
 
-    def _may_swap(self, partition: int, giver: int, taker: int) -> bool:
+    def _may_swap(self, partition: int, source: int, target: int) -> bool:
         counts = self._counts[partition]
-        return giver == taker or (
-            counts[giver] > self._rule.floors[giver] and counts[taker] < self._rule.ceilings[taker]
+        return source == target or (
+            counts[source] > self._rule.floors[source] and counts[target] < self._rule.ceilings[target]
         )
 
-    def _augment(self, starts: Sequence[int], limits: Sequence[int], gives: Rule, takes: Rule) -> bool:
-        end, parents = self._search(starts, limits, gives, takes)
+    def _augment(self, starts: Sequence[int], limits: Sequence[int], may_release: Rule, may_accept: Rule) -> bool:
+        end, parents = self._search(starts, limits, may_release, may_accept)
         if end is None:
             return False
         path = [end]
@@ -136,24 +136,24 @@ class Assignment:
         path.reverse()
         first_slot = self._slot_vertex(0, 0)
         changes: list[tuple[int, int | None, int]] = []
-        giver: int | None = None
+        source: int | None = None
         partition = 0
         for vertex in path:
             if vertex >= first_slot:
                 partition = (vertex - first_slot) // self._rack_count
             elif vertex < len(self.held):
                 if vertex != path[0]:
-                    changes.append((partition, giver, vertex))
-                giver = vertex
-        for partition, giver, _ in changes:
-            if giver is not None:
-                self.drop(partition, giver)
-        for partition, _, taker in changes:
-            self.add(partition, taker)
+                    changes.append((partition, source, vertex))
+                source = vertex
+        for partition, source, _ in changes:
+            if source is not None:
+                self.drop(partition, source)
+        for partition, _, target in changes:
+            self.add(partition, target)
         return True
 
     def _search(
-        self, starts: Sequence[int], limits: Sequence[int], gives: Rule, takes: Rule
+        self, starts: Sequence[int], limits: Sequence[int], may_release: Rule, may_accept: Rule
     ) -> tuple[int | None, dict[int, int | None]]:
         """Search breadth-first for a node below its limit. Return it and the parent of every visited vertex."""
         parents: dict[int, int | None] = dict.fromkeys(starts)
@@ -166,12 +166,12 @@ class Assignment:
         while queue:
             vertex = queue.popleft()
             if vertex < first_part:
-                targets: Iterator[int] = self._releasable_slots(vertex, gives)
+                targets: Iterator[int] = self._releasable_slots(vertex, may_release)
             elif vertex < first_slot:
                 targets = self._racks_open(vertex - first_part, is_start=parents[vertex] is None)
             else:
                 partition, rack = divmod(vertex - first_slot, self._rack_count)
-                targets = self._slot_targets(partition, rack, unseen[rack], takes)
+                targets = self._slot_targets(partition, rack, unseen[rack], may_accept)
             for target in targets:
                 if target in parents:
                     continue
@@ -181,9 +181,9 @@ class Assignment:
                 queue.append(target)
         return None, parents
 
-    def _releasable_slots(self, node: int, gives: Rule) -> Iterator[int]:
+    def _releasable_slots(self, node: int, may_release: Rule) -> Iterator[int]:
         for partition in self.held[node]:
-            if gives(partition, node):
+            if may_release(partition, node):
                 yield self._slot_vertex(partition, self._racks[node])
 
     def _racks_open(self, partition: int, *, is_start: bool) -> Iterator[int]:
@@ -192,15 +192,15 @@ class Assignment:
             if self._rack_may_fill(partition, rack) if is_start else counts[rack] < ceilings[rack]:
                 yield self._slot_vertex(partition, rack)
 
-    def _slot_targets(self, partition: int, rack: int, unseen: list[int], takes: Rule) -> Iterator[int]:
+    def _slot_targets(self, partition: int, rack: int, unseen: list[int], may_accept: Rule) -> Iterator[int]:
         """Yield the slot's possible target nodes and remove them from ``unseen``.
 
         The partition's vertex is yielded last if the rack is above its floor.
         """
         holders = self.holders[partition]
-        taken = [node for node in unseen if node not in holders and takes(partition, node)]
+        taken = [node for node in unseen if node not in holders and may_accept(partition, node)]
         if taken:
-            unseen[:] = [node for node in unseen if node in holders or not takes(partition, node)]
+            unseen[:] = [node for node in unseen if node in holders or not may_accept(partition, node)]
             yield from taken
         if self._counts[partition][rack] > self._rule.floors[rack]:
             yield self._partition_vertex(partition)

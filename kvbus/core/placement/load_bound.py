@@ -75,13 +75,13 @@ def load_plan(weights: Sequence[int], racks: Sequence[int], rule: RackRule, part
     level = _water_level(weights, partitions, total)
     shares = [min(Fraction(partitions), level * weight) for weight in weights]
     by_rack = _by_rack(weights, racks, rule, partitions)
-    ruled = _ruled_shares(weights, by_rack, partitions, total)
+    constrained = _ruled_shares(weights, by_rack, partitions, total)
     bounds = [min(partitions, _bound(share)) for share in shares]
-    tolerances = tuple(max(bound, ceil(share)) for bound, share in zip(bounds, ruled, strict=True))
+    tolerances = tuple(max(bound, ceil(share)) for bound, share in zip(bounds, constrained, strict=True))
     _raise_bounds(bounds, shares, by_rack, partitions, total)
-    _tighten(bounds, ruled, by_rack, total)
-    quotas = _quotas(bounds, ruled, by_rack, total)
-    return LoadPlan(tuple(shares), tuple(ruled), tuple(bounds), tuple(quotas), tolerances)
+    _tighten(bounds, constrained, by_rack, total)
+    quotas = _quotas(bounds, constrained, by_rack, total)
+    return LoadPlan(tuple(shares), tuple(constrained), tuple(bounds), tuple(quotas), tolerances)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,24 +125,24 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
     rack_weights = [[weights[node] for node in rack.nodes] for rack in racks]
 
     def held(at: int, level: Fraction) -> Fraction:
-        wish = sum((min(Fraction(limit), level * weight) for weight in rack_weights[at]), Fraction(0))
-        return min(Fraction(racks[at].most), max(Fraction(racks[at].least), wish))
+        unclamped = sum((min(Fraction(limit), level * weight) for weight in rack_weights[at]), Fraction(0))
+        return min(Fraction(racks[at].most), max(Fraction(racks[at].least), unclamped))
 
     def all_held(level: Fraction) -> Fraction:
         return sum((held(at, level) for at in range(len(racks))), Fraction(0))
 
-    kinks = [Fraction(0), *(Fraction(limit, weight) for weight in dict.fromkeys(weights))]
+    breakpoints = [Fraction(0), *(Fraction(limit, weight) for weight in dict.fromkeys(weights))]
     for rack, mine in zip(racks, rack_weights, strict=True):
-        kinks += [_water_level(mine, limit, rack.least), _water_level(mine, limit, rack.most)]
-    kinks = sorted(dict.fromkeys(kinks))
-    low, high = 0, len(kinks) - 1
+        breakpoints += [_water_level(mine, limit, rack.least), _water_level(mine, limit, rack.most)]
+    breakpoints = sorted(dict.fromkeys(breakpoints))
+    low, high = 0, len(breakpoints) - 1
     while low < high:
         middle = (low + high) // 2
-        low, high = (low, middle) if all_held(kinks[middle]) >= total else (middle + 1, high)
-    level = kinks[low]
+        low, high = (low, middle) if all_held(breakpoints[middle]) >= total else (middle + 1, high)
+    level = breakpoints[low]
     if low > 0:
-        below, here = all_held(kinks[low - 1]), all_held(level)
-        level = kinks[low - 1] + (level - kinks[low - 1]) * (total - below) / (here - below)
+        below, here = all_held(breakpoints[low - 1]), all_held(level)
+        level = breakpoints[low - 1] + (level - breakpoints[low - 1]) * (total - below) / (here - below)
     shares = [Fraction(0)] * len(weights)
     for at, rack in enumerate(racks):
         own = _water_level(rack_weights[at], limit, held(at, level))
@@ -190,26 +190,26 @@ def _raise_within(
         heapreplace(heap, ((bounds[node] + 1) / shares[node], node, at))
 
 
-def _tighten(bounds: list[int], ruled: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> None:
+def _tighten(bounds: list[int], constrained: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> None:
     """Limit the nodes of each rack to 1.10 times their ruled share, if a valid table still exists."""
     for rack in racks:
         tight = list(bounds)
         for node in rack.nodes:
-            tight[node] = min(bounds[node], _bound(ruled[node]))
+            tight[node] = min(bounds[node], _bound(constrained[node]))
         if sum(tight[node] for node in rack.nodes) >= rack.least and _capacity(tight, racks) >= total:
             bounds[:] = tight
 
 
-def _quotas(bounds: Sequence[int], ruled: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> list[int]:
+def _quotas(bounds: Sequence[int], constrained: Sequence[Fraction], racks: Sequence[_Rack], total: int) -> list[int]:
     """Round the ruled shares to whole replicas, largest remainder first, within the node and rack limits."""
-    quotas = [min(floor(share), bound) for share, bound in zip(ruled, bounds, strict=True)]
+    quotas = [min(floor(share), bound) for share, bound in zip(constrained, bounds, strict=True)]
     sums = [sum(quotas[node] for node in rack.nodes) for rack in racks]
     heap: list[tuple[int, Fraction, int, int]] = []
 
     def offer(node: int, at: int) -> None:
         if quotas[node] < bounds[node] and sums[at] < racks[at].most:
             spare = int(sums[at] >= racks[at].least)
-            heappush(heap, (spare, quotas[node] - ruled[node], node, at))
+            heappush(heap, (spare, quotas[node] - constrained[node], node, at))
 
     for at, rack in enumerate(racks):
         for node in rack.nodes:

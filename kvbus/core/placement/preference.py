@@ -35,7 +35,7 @@ def balance_first_replicas(orders: list[list[int]], nodes: int) -> None:
         while len(led[node]) < least[node]:
             wanted = [0] * nodes
             wanted[node] = least[node]
-            spare = [giver for giver in range(nodes) if len(led[giver]) > least[giver]]
+            spare = [source for source in range(nodes) if len(led[source]) > least[source]]
             _move_first_position(spare, wanted, orders, led)
 
 
@@ -43,25 +43,25 @@ def _move_first_position(
     starts: Sequence[int], limits: Sequence[int], orders: list[list[int]], led: list[dict[int, None]]
 ) -> None:
     """Move one first position from one of ``starts`` to a node below its limit, along a shortest path."""
-    came: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
+    parents: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
     queue = deque(starts)
     end: int | None = None
     while queue and end is None:
-        giver = queue.popleft()
-        for partition, taker in ((part, other) for part in led[giver] for other in orders[part][1:]):
-            if taker in came:
+        source = queue.popleft()
+        for partition, target in ((part, other) for part in led[source] for other in orders[part][1:]):
+            if target in parents:
                 continue
-            came[taker] = (giver, partition)
-            if len(led[taker]) < limits[taker]:
-                end = taker
+            parents[target] = (source, partition)
+            if len(led[target]) < limits[target]:
+                end = target
                 break
-            queue.append(taker)
+            queue.append(target)
     assert end is not None, "a flow with these limits exists, so a path does"
-    step = came[end]
+    step = parents[end]
     while step is not None:
-        giver, partition = step
-        del led[giver][partition]
+        source, partition = step
+        del led[source][partition]
         led[end][partition] = None
         orders[partition].remove(end)
         orders[partition].insert(0, end)
-        end, step = giver, came[giver]
+        end, step = source, parents[source]

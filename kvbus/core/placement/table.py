@@ -232,9 +232,9 @@ class _GroupPlacement:
             load = self._state.load(node) + 1
             return load > plan.tolerances[node], load > plan.bounds[node], load / plan.shares[node], node
 
-        taker = min(self._state.reachable_nodes(partition, self._is_fresh), key=cost)
+        target = min(self._state.reachable_nodes(partition, self._is_fresh), key=cost)
         limits = [0] * self._count
-        limits[taker] = self._state.load(taker) + 1
+        limits[target] = self._state.load(target) + 1
         self._state.fill(partition, limits, self._is_fresh)
 
     def _order_by_walk(self, walks: Mapping[int, Sequence[int]]) -> None:
@@ -262,7 +262,7 @@ class _GroupPlacement:
         plan, state = self._plan, self._state
         usual = [min(pair) for pair in zip(plan.bounds, most, strict=True)]
 
-        def takes(partition: int, node: int) -> bool:
+        def may_accept(partition: int, node: int) -> bool:
             return node in arrived or node in self._before[partition]
 
         over = [node for node in range(self._count) if state.load(node) > plan.bounds[node]]
@@ -273,10 +273,10 @@ class _GroupPlacement:
                 min(most[other], max(plan.tolerances[other], ceil(ratio * plan.shares[other]) - 1))
                 for other in range(self._count)
             ]
-            is_helped = state.relieve([node], usual, allow_all, takes) or (
-                state.load(node) > plan.tolerances[node] and state.relieve([node], limits, allow_all, takes)
+            is_improved = state.relieve([node], usual, allow_all, may_accept) or (
+                state.load(node) > plan.tolerances[node] and state.relieve([node], limits, allow_all, may_accept)
             )
-            if not is_helped or state.load(node) <= plan.bounds[node]:
+            if not is_improved or state.load(node) <= plan.bounds[node]:
                 over.remove(node)
 
     def _move_to_newcomer(self, newcomer: int, target: int, arrived: Mapping[int, None]) -> None:
@@ -287,17 +287,17 @@ class _GroupPlacement:
             ),
         )
         rank = {partition: index for index, partition in enumerate(near)}
-        givers = [node for node in range(self._count) if node not in arrived]
-        while givers and self._state.load(newcomer) < target:
-            giver = max(givers, key=lambda node: (self._surplus(node), node))
-            if self._surplus(giver) <= self._surplus(newcomer) + 1:
+        sources = [node for node in range(self._count) if node not in arrived]
+        while sources and self._state.load(newcomer) < target:
+            source = max(sources, key=lambda node: (self._surplus(node), node))
+            if self._surplus(source) <= self._surplus(newcomer) + 1:
                 return
-            offers = [part for part in self._state.held[giver] if self._state.may_replace(part, giver, newcomer)]
+            offers = [part for part in self._state.held[source] if self._state.may_replace(part, source, newcomer)]
             if not offers:
-                givers.remove(giver)
+                sources.remove(source)
                 continue
             partition = min(offers, key=rank.__getitem__)
-            self._state.drop(partition, giver)
+            self._state.drop(partition, source)
             self._state.add(partition, newcomer)
 
     def _rebalance(self) -> None:
@@ -311,7 +311,7 @@ class _GroupPlacement:
             limits = [0] * self._count
             limits[node] = least
             while state.load(node) < least:
-                spare = [giver for giver in range(self._count) if state.load(giver) > plan.quotas[giver]]
+                spare = [source for source in range(self._count) if state.load(source) > plan.quotas[source]]
                 spare.sort(key=self._surplus, reverse=True)
                 is_relieved = state.relieve(spare, limits, allow_all, allow_all)
                 assert is_relieved, "the quotas make a legal table, so a path to it exists"

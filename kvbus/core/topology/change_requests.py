@@ -123,8 +123,8 @@ class ChangeRequests:
         if _NAME.fullmatch(name) is None:
             raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
         base = known or Keyspace(name=name, mode=mode)
-        if twin := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
-            raise BadRequest(f"{name} has the same hash as {twin.name}; choose another name")
+        if colliding := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
+            raise BadRequest(f"{name} has the same hash as {colliding.name}; choose another name")
         if mode == "cp" and (wrong := [key for key in ("r", "w", "availability", "conflicts") if key in fields]):
             raise BadRequest(f"mode cp always uses a majority and has no siblings; omit {', '.join(wrong)}")
         keyspace = Keyspace(

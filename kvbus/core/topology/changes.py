@@ -157,61 +157,61 @@ def pending_moves(document: Document) -> list[tuple[int, NodeIndex | None, NodeI
         (partition, move.source, move.target) for partition, move in sorted(document.moves.items())
     ]
     for partition, (owners, goal) in enumerate(zip(document.owners, document.goal, strict=True)):
-        givers = [owner for owner in owners if owner not in goal]
-        takers = [taker for taker in goal if taker not in owners]
-        found += [(partition, givers[i] if i < len(givers) else None, taker) for i, taker in enumerate(takers)]
+        sources = [owner for owner in owners if owner not in goal]
+        targets = [target for target in goal if target not in owners]
+        found += [(partition, sources[i] if i < len(sources) else None, target) for i, target in enumerate(targets)]
     return found
 
 
 def source_of(document: Document, partition: int) -> NodeIndex | None:
     """Return the source node of a partition's next move, or None if it was force-removed or a replica is added."""
-    giver = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
-    return None if giver is None or document.entries[giver].is_gone else giver
+    source = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
+    return None if source is None or document.entries[source].is_gone else source
 
 
-def transfer_ownership(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
-    """Transfer one replica of each of ``partitions`` to ``taker``, skipping those that are not planned for it."""
+def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterable[int]) -> Document:
+    """Transfer one replica of each of ``partitions`` to ``target``, skipping those that are not planned for it."""
     owners, moves, least, grown = list(document.owners), dict(document.moves), document.least, document.grown
     epoch = Epoch(document.epoch + 1)
-    chosen = set(partitions).intersection(partitions_to_copy(document, taker))
+    chosen = set(partitions).intersection(partitions_to_copy(document, target))
     for partition in sorted(chosen):
         row, goal = list(owners[partition]), document.goal[partition]
-        giver = next((owner for owner in row if owner not in goal), None)
-        if giver is None:
-            row.append(taker)
+        source = next((owner for owner in row if owner not in goal), None)
+        if source is None:
+            row.append(target)
         else:
-            row[row.index(giver)] = taker
-        if giver is None:
+            row[row.index(source)] = target
+        if source is None:
             # After one replica is added, quorums still intersect those of the previous replica count, but not those of
             # a lower count.
             least, grown = max(least, document.grown), epoch
-        elif document.entries[giver].is_gone:
+        elif document.entries[source].is_gone:
             # The new replica lacks the previous owner's data, so quorums of earlier epochs are no longer valid.
-            giver, least = None, epoch
-        moves[partition] = Move(taker, giver, epoch)
+            source, least = None, epoch
+        moves[partition] = Move(target, source, epoch)
         owners[partition] = goal if set(row) == set(goal) else tuple(row)
     if not chosen:
         return document
     return replace(document.next(), owners=tuple(owners), moves=moves, least=least, grown=grown)
 
 
-def finish_moves(document: Document, taker: NodeIndex, partitions: Iterable[int]) -> Document:
-    """Finish the moves of ``partitions``, for which the target node ``taker`` now has all data."""
-    over = {each for each in partitions if each in document.moves and document.moves[each].target == taker}
+def finish_moves(document: Document, target: NodeIndex, partitions: Iterable[int]) -> Document:
+    """Finish the moves of ``partitions``, for which the target node ``target`` now has all data."""
+    over = {each for each in partitions if each in document.moves and document.moves[each].target == target}
     if not over:
         return document
     return replace(document.next(), moves={each: move for each, move in document.moves.items() if each not in over})
 
 
-def advance_moves(document: Document, taker: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
-    """Finish the moves of the partitions ``over`` and make ``taker`` the owner of those ``ready``, in one epoch.
+def advance_moves(document: Document, target: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
+    """Finish the moves of the partitions ``over`` and make ``target`` the owner of those ``ready``, in one epoch.
 
     The changes are combined because each new document costs every member several fsyncs.
     """
-    after = finish_moves(document, taker, over)
+    after = finish_moves(document, target, over)
     before = after if after is document else replace(after, epoch=document.epoch)
-    then = transfer_ownership(before, taker, ready)
-    return after if then is before else then
+    transferred = transfer_ownership(before, target, ready)
+    return after if transferred is before else transferred
 
 
 def finish_decommission(document: Document, node: NodeIndex) -> Document:

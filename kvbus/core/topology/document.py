@@ -138,8 +138,8 @@ class Document:
         their version supports topology documents.
         """
         voters = self.voters()
-        sound = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
-        if len(sound) > len(voters) // 2:
+        valid_voters = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
+        if len(valid_voters) > len(voters) // 2:
             return True
         silent = [node for node in voters if node not in answers]
         if after is None or 2 * len(silent) >= len(voters) or (len(silent) > 1 and self.epoch > FIRST_EPOCH):
@@ -220,8 +220,8 @@ def decode_document(data: bytes) -> Document:
             owners=_rows(fields["owners"]),
             goal=_rows(fields["goal"]),
             moves={
-                partition: Move(NodeIndex(taker), None if giver is None else NodeIndex(giver), Epoch(epoch))
-                for partition, taker, giver, epoch in moves
+                partition: Move(NodeIndex(target), None if source is None else NodeIndex(source), Epoch(epoch))
+                for partition, target, source, epoch in moves
             },
             least=Epoch(int(cast("int", fields["least"]))),
             grown=Epoch(int(cast("int", fields["grown"]))),

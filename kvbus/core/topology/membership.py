@@ -126,10 +126,10 @@ class Membership:
                 out.reply(call)
         self._completed.clear()
 
-    def _answer_preview(self, call: Call, wish: Callable[[Document], Document | None], out: Effects) -> bool:
+    def _answer_preview(self, call: Call, change: Callable[[Document], Document | None], out: Effects) -> bool:
         """Reply with the moves that a change would cause. Return False if they cannot be determined yet."""
         try:
-            after = wish(self._paxos.kept.document)
+            after = change(self._paxos.kept.document)
         except ClientError as error:
             out.fail(call, error)
         else:
@@ -146,7 +146,7 @@ class Membership:
         Raises:
             ClientError: The request is invalid or unsupported, or too many changes are waiting.
         """
-        wish = self._change_requests.parse(call.op, fields)
+        requested = self._change_requests.parse(call.op, fields)
         if call.op != "admin.keyspace" and (
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
@@ -160,13 +160,13 @@ class Membership:
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
         deadline, self.due = now + deadline_ms / 1000, now
-        if call.op == "admin.join" and fields.get("preview") is not True and self._must_register_itself(wish):
+        if call.op == "admin.join" and fields.get("preview") is not True and self._must_register_itself(requested):
             self._completed.append((call, self._paxos.kept.document))
             return
-        apply: Callable[[Document], Document | None] = wish
+        apply: Callable[[Document], Document | None] = requested
         if fields.get("lost") is True and fields.get("force") is not True:
             removal = self._removals[call] = ForceRemoval(
-                wish,
+                requested,
                 self._topology,
                 self._links,
                 self._modes,
@@ -264,9 +264,9 @@ class Membership:
             # The modes still report their progress under an older document.
             return
         self._estimate.update(len(changes.partitions_to_copy(document, self._me)) - len(self._copied(document)), now)
-        if not self._has_own_change and (wish := self._next_own_change(document, now)) is not None:
+        if not self._has_own_change and (change := self._next_own_change(document, now)) is not None:
             self._has_own_change = True
-            self._paxos.changes.append(Change(wish, self._own_change_done))
+            self._paxos.changes.append(Change(change, self._own_change_done))
 
     def _next_own_change(self, document: Document, now: float) -> Callable[[Document], Document] | None:
         me, modes, entry = self._me, self._modes.values(), document.entries[self._me]
@@ -283,7 +283,7 @@ class Membership:
         if now < self._progress_at:
             over, ready = over if over == begun else [], ready if ready == wanted else []
         if over or ready:
-            return partial(changes.advance_moves, taker=me, over=over, ready=ready)
+            return partial(changes.advance_moves, target=me, over=over, ready=ready)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
             if changes.finish_decommission(document, me) is document:
                 return None

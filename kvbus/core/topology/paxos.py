@@ -173,10 +173,10 @@ class Paxos:
         elif kind == self._phase and ballot == self._ballot:
             self._handle_response(sender, fields, now, send)
 
-    def _respond(self, kind: int, sender: NodeIndex, ballot: Ballot, is_given: bool, send: Send) -> None:
+    def _respond(self, kind: int, sender: NodeIndex, ballot: Ballot, is_granted: bool, send: Send) -> None:
         kept = self.kept
         fields: dict[str, object] = {
-            "ballot": ballot, "given": is_given, "promised": kept.promised, "voter": kept.voter,
+            "ballot": ballot, "given": is_granted, "promised": kept.promised, "voter": kept.voter,
         }  # fmt: skip
         if kind == PROMISE and kept.value is not None:
             fields |= {"accepted": kept.accepted, "document": json.loads(kept.value.encode())}
@@ -272,11 +272,11 @@ class Paxos:
         causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not unable else []
         if unable:
             causes.append(f"{', '.join(unable)} could not write topology.json (free disk space there)")
-        told = f"a membership change needs {needed}, and {' and '.join(causes)}"
+        message = f"a membership change needs {needed}, and {' and '.join(causes)}"
         if change is self._proposed_for:
-            return RequestTimeout(f"{told}; it may still take place", details={"cause": "no majority"})
+            return RequestTimeout(f"{message}; it may still take place", details={"cause": "no majority"})
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
-        return NoQuorum(f"{told}; nothing was changed", details=details)
+        return NoQuorum(f"{message}; nothing was changed", details=details)
 
     def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
         self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
@@ -305,10 +305,10 @@ def announcement_frame(document: Document) -> bytes:
     return bytes([DOCUMENT]) + document.encode()
 
 
-def _ballot(given: object) -> Ballot:
-    count, node = cast("tuple[int, int]", given)
+def _ballot(value: object) -> Ballot:
+    count, node = cast("tuple[int, int]", value)
     return count, node
 
 
-def _document(given: object) -> Document:
-    return decode_document(json.dumps(given).encode())
+def _document(value: object) -> Document:
+    return decode_document(json.dumps(value).encode())

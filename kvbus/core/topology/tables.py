@@ -111,8 +111,8 @@ class Topology:
         if self._partitions_per_group == 1 and not self.leader_dc:
             return self.owners
         rows = self.owners[:: self._partitions_per_group]
-        near = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
-        orders: list[list[int]] = [list(inside or row) for inside, row in zip(near, rows, strict=True)]
+        local_nodes = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
+        orders: list[list[int]] = [list(inside or row) for inside, row in zip(local_nodes, rows, strict=True)]
         balance_first_replicas(orders, len(self.members))
         for order, row in zip(orders, rows, strict=True):
             order += [node for node in row if node not in order]

@@ -201,10 +201,10 @@ class Watches:
         out.reply(watch.call)
         return True
 
-    def _partitions(self, keyspace: Keyspace, asked: object) -> Sequence[int]:
+    def _partitions(self, keyspace: Keyspace, requested: object) -> Sequence[int]:
         """Return the partitions to watch, which are the requested ones or, by default, all with a local replica."""
         here = self._local_partitions(keyspace)
-        wanted = here if asked is None else {*cast("list[int]", asked)}
+        wanted = here if requested is None else {*cast("list[int]", requested)}
         if not wanted:
             raise StaleEpoch("this node holds no replicas; try another node")
         if not wanted <= here:
