@@ -94,11 +94,13 @@ def read_forward(payload: bytes) -> GroupRequest:
     items = _decoded(payload)
     if [*map(type, items)] != _FORWARD_TYPES:
         raise PeerProtocolError("a FORWARD must have a kind, numbers, three columns and a flag")
-    asked = GroupRequest._make(items)
-    is_sound = {*map(type, asked.keys)} == _BYTES and {*map(type, [*asked.values, *asked.expected])} <= _OPTIONAL_BYTES
-    if not is_sound or not len(asked.keys) == len(asked.values) == len(asked.expected):
+    request = GroupRequest._make(items)
+    is_valid = {*map(type, request.keys)} == _BYTES and {
+        *map(type, [*request.values, *request.expected])
+    } <= _OPTIONAL_BYTES
+    if not is_valid or not len(request.keys) == len(request.values) == len(request.expected):
         raise PeerProtocolError("a FORWARD must have three columns of equal length")
-    return asked
+    return request
 
 
 def pack_answer(answers: Sequence[Answer] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
@@ -108,8 +110,8 @@ def pack_answer(answers: Sequence[Answer] | NotLeader, term: int, flags: int) ->
     first = answers[0]
     if flags & SHORT and isinstance(first, tuple) and not first[1] and answers.count(first) == len(answers):
         return SHORT, _SHORT_ANSWER.pack(first[0], term)
-    given = [error_map(each) if isinstance(each, ClientError) else [*each] for each in answers]
-    return 0, dumps({"_": [given, term]})
+    encoded = [error_map(each) if isinstance(each, ClientError) else [*each] for each in answers]
+    return 0, dumps({"_": [encoded, term]})
 
 
 def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | NotLeader:

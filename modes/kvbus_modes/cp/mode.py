@@ -139,7 +139,7 @@ class CpMode(Mode):
     def replica_states(self) -> Mapping[int, ReplicaState]:
         """Return this node's voting replicas by group. A learner may have lost entries, so it is omitted."""
         context, states = self._context, dict[int, ReplicaState]()
-        is_sound = not (context.topology.witnesses >> context.me & 1 or context.engine.stats().get("damaged_tables"))
+        is_intact = not (context.topology.witnesses >> context.me & 1 or context.engine.stats().get("damaged_tables"))
         for number, group in self._replicas.groups.items():
             log, lead, caught_up = group.log, group.lead, 0
             if lead is not None and group.commit >= lead.start:
@@ -148,7 +148,7 @@ class CpMode(Mode):
                 ]
                 caught_up = mask_of([context.me, *peers])
             if not log.learner:
-                has_data = int(is_sound and log.is_whole)
+                has_data = int(is_intact and log.is_whole)
                 states[number] = ReplicaState(has_data, log.term, log.term_at(log.last), log.last, caught_up)
         return states
 
@@ -243,23 +243,28 @@ class CpMode(Mode):
         elif head.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
             self._replicas.corrupt.handle_frame(peer, head, now, out)
         elif head.kind == frames.CARRY:
-            asked, give_way = read_transfer_request(frame[HEAD_BYTES:]), partial(self._transfer_leadership, now)
-            self._replicas.moves.source.handle_request(peer, head.space, asked, give_way, now, out)
+            transfer_request, step_down = (
+                read_transfer_request(frame[HEAD_BYTES:]),
+                partial(self._transfer_leadership, now),
+            )
+            self._replicas.moves.source.handle_request(peer, head.space, transfer_request, step_down, now, out)
         elif head.kind == frames.CARRIED:
             self._replicas.moves.target.handle_response(peer, head.space, frame[HEAD_BYTES:], now, out)
             self._replicas.background_at = min(self._replicas.background_at, self._replicas.moves.target.due_at())
         else:
             raise PeerProtocolError(f"unknown CP frame kind {head.kind:#x}")
 
-    def _serve_forward(self, peer: NodeIndex, head: Head, asked: GroupRequest, now: float, out: Effects) -> None:
+    def _serve_forward(
+        self, peer: NodeIndex, head: Head, group_request: GroupRequest, now: float, out: Effects
+    ) -> None:
         if not self._forwards.accept(peer, head.batch):
             return
-        if asked.group not in self._replicas.groups:
+        if group_request.group not in self._replicas.groups:
             # The replica has moved, and the sender will soon learn the new topology.
             self._respond_to_peer(peer, head, NotLeader(None, False), 0, now, out)
             return
         reply = partial(self._respond_to_peer, peer, head)
-        self._requests.begin(asked, reply, now, self._output, out, from_peer=True)
+        self._requests.begin(group_request, reply, now, self._output, out, from_peer=True)
 
     def _transfer_leadership(self, now: float, number: int) -> None:
         self._replicas.leader_transfer.transfer_away(number, now, self._output)
@@ -321,28 +326,28 @@ class CpMode(Mode):
         Stale reads are served locally if possible.
         """
         locator, group_of = self._locators[columns.keyspace], self._context.topology.raft_group_of
-        for part, asked in split_operations(columns, locator, group_of, self._context.limits):
-            reply = partial(self._calls.answer, part, asked.group, begun)
-            answers = self._read_stale(asked, now, out) if columns.options.stale else None
+        for part, group_request in split_operations(columns, locator, group_of, self._context.limits):
+            reply = partial(self._calls.answer, part, group_request.group, begun)
+            answers = self._read_stale(group_request, now, out) if columns.options.stale else None
             if answers is None:
-                self._requests.begin(asked, reply, now, self._output, out, from_peer=False, waited=now - begun)
+                self._requests.begin(group_request, reply, now, self._output, out, from_peer=False, waited=now - begun)
             else:
                 reply(answers, 0, now, out)
 
-    def _read_stale(self, asked: GroupRequest, now: float, out: Effects) -> list[Answer] | None:
+    def _read_stale(self, group_request: GroupRequest, now: float, out: Effects) -> list[Answer] | None:
         """Serve a stale read from the local replica. Return None if that replica is not a voter or is unreadable."""
-        group = self._replicas.serving(asked.group)
-        if group is None or not self._replicas.is_voter(asked.group):
+        group = self._replicas.serving(group_request.group)
+        if group is None or not self._replicas.is_voter(group_request.group):
             return None
         self._replicas.apply(group, now, self._output, out)
-        answers, _ = read_local(self._context.engine, asked, self._replicas.wall_ms)
+        answers, _ = read_local(self._context.engine, group_request, self._replicas.wall_ms)
         if isinstance(answers[0], Corrupt):
-            self._replicas.corrupt.suspect(asked.group)
+            self._replicas.corrupt.suspect(group_request.group)
             return None
         return answers
 
-    def _send_to_leader(self, asked: GroupRequest, reply: Reply, now: float, out: Effects) -> None:
-        self._requests.begin(asked, reply, now, self._output, out, from_peer=False)
+    def _send_to_leader(self, group_request: GroupRequest, reply: Reply, now: float, out: Effects) -> None:
+        self._requests.begin(group_request, reply, now, self._output, out, from_peer=False)
 
     def _start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         self._calls.pending += 1

@@ -178,8 +178,8 @@ class Coordinator:
         columns = located.columns
         ours = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
         if len(ours) < len(columns.calls):
-            theirs = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
-            self.answers.fail(columns.select(theirs), refusal, 0.0, out)
+            from_peers = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
+            self.answers.fail(columns.select(from_peers), refusal, 0.0, out)
             columns = columns.select(ours)
         coordinator = self.forwarding.coordinator(located.replicas, now)
         for part in split_requests(columns, self._limits):

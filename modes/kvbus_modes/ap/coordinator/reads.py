@@ -170,17 +170,17 @@ class ReadCoordinator:
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        is_sound = batch.replied or batch.add_response(node, records)
-        if is_sound:
+        is_valid = batch.replied or batch.add_response(node, records)
+        if is_valid:
             self._links.observe(node, now - batch.asked_at[node])
             batch.mark_answered(node)
         elif batch.reports_unreadable(records):
-            is_sound = True
+            is_valid = True
             self._handle_unreadable(batch, node, records, MOVING if is_moving else PEER_UNREADABLE)
         else:
             batch.mark_lost(node)
         self._check_quorum(batch, now, wall_ms, out)
-        if not is_sound:
+        if not is_valid:
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
 
     def note_path(self, node: NodeIndex, batch_id: BatchId, path: Mapping[str, object]) -> None:

@@ -294,8 +294,8 @@ class ScanCoordinator:
                 out.wake(now)
                 return
             elif verdict is QuorumState.SHORT and (not batch.answers or batch.requirement.demanded):
-                few = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
-                self._fail(batch, batch.too_few_replicas_error() if batch.damage else few, now, out)
+                timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
+                self._fail(batch, batch.too_few_replicas_error() if batch.damage else timeout, now, out)
             else:
                 self._finish_run(batch, now, wall_ms, out)
                 return
@@ -355,7 +355,7 @@ class ScanCoordinator:
         fields = {**batch.request.beside, "keys": [key[ENGINE_HEAD_BYTES:] for key, _ in batch.found]}
         if batch.request.with_values:
             fields["values"] = [values for _, values in batch.found]
-        if any(life is not None for lives in batch.lives for life in lives):
+        if any(ttl is not None for ttls in batch.lives for ttl in ttls):
             fields["ttls_ms"] = batch.lives
         fields["cursor"] = None if resume_at is None else resume_at[4:]
         batch.columns.calls[0].fields = fields

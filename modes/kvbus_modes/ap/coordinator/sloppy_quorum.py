@@ -34,13 +34,13 @@ class FallbackSelector:
         """
         owners = located.replicas
         responsive = self._links.responsive(now)
-        there = owners.mask & responsive
+        responsive_owners = owners.mask & responsive
         if is_read:
             count = len(owners.nodes)
-        elif there and not owners.mask >> self._me & 1:
+        elif responsive_owners and not owners.mask >> self._me & 1:
             return located
         else:
-            count = max(1, requirement.needed - there.bit_count())
+            count = max(1, requirement.needed - responsive_owners.bit_count())
         chosen = [node for node in self._candidates(owners) if responsive >> node & 1][:count]
         if not chosen:
             return located
@@ -53,9 +53,9 @@ class FallbackSelector:
     def _candidates(self, owners: ReplicaSet) -> list[NodeIndex]:
         """Return the candidate nodes. All coordinators use the same order, except that each puts itself first."""
         first = owners.nodes[-1]
-        count, there = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
+        count, eligible = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
         others = [NodeIndex((first + step) % count) for step in range(1, count)]
-        others = [node for node in others if there >> node & 1]
+        others = [node for node in others if eligible >> node & 1]
         others.sort(key=lambda node: node != self._me)
         return others
 

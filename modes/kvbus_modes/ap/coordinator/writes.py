@@ -279,7 +279,10 @@ class WriteCoordinator:
         if not batch.replied:
             verdict = batch.quorum_state(self._links.responsive(now))
             if verdict is QuorumState.MET:
-                if not ((asked := self._possibly_newer_nodes(batch)) and asked & self._links.responsive(now)):
+                if not (
+                    (possibly_newer := self._possibly_newer_nodes(batch))
+                    and possibly_newer & self._links.responsive(now)
+                ):
                     self._complete(batch, now, out)
             elif verdict is QuorumState.SHORT:
                 self._quorum_missed(batch, "too few replicas acknowledged", now, out)
@@ -293,8 +296,8 @@ class WriteCoordinator:
         until anti-entropy has run. For a contested key, any replica may have newer versions.
         """
         is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
-        asked = batch.awaited if is_contested else batch.awaited & self._replica.uncompared
-        return asked if asked and None in batch.columns.contexts else 0
+        possibly_newer = batch.awaited if is_contested else batch.awaited & self._replica.uncompared
+        return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 
     def _expire(self, batch: WriteBatch, now: float, out: Effects) -> None:
         if not batch.replied and batch.requirement.met_by(batch.answered):
@@ -334,10 +337,10 @@ class WriteCoordinator:
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts
-        told = [index for index, key in enumerate(keys) if key in batch.kept and contexts[index] is None]
-        found = self._replica.present([keys[index] for index in told])
+        reported = [index for index, key in enumerate(keys) if key in batch.kept and contexts[index] is None]
+        found = self._replica.present([keys[index] for index in reported])
         known: dict[int, bytes | None] = {}
-        for index, present in zip(told, found, strict=True):
+        for index, present in zip(reported, found, strict=True):
             record = present and merge(present, batch.kept[keys[index]])
             if record and has_dot(record, versions.records[index][DOT_BEGIN:DOT_END]):
                 known[index] = record
@@ -346,8 +349,8 @@ class WriteCoordinator:
         part = versions.located.select(list(known))
         batch.keep([index for index in range(len(keys)) if index not in known])
         _reduce_deadline(part.columns, now - batch.started)
-        anew = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
-        self._replicate(anew._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
+        repeated = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
+        self._replicate(repeated._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
 
 
 def _blind_deletes(columns: RequestColumns) -> list[int]:

@@ -89,11 +89,11 @@ class AntiEntropy:
         self._shared.update(self._shared_partitions())
         self._filling.renew()
         self._to_repeat = list(self._shared) if self._replica.is_filling else []
-        changes, on_their_way = (
+        changes, moving = (
             self._replica.changes,
             {partition for partition, _, _ in pending_moves(self._topology.state)},
         )
-        changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in on_their_way}
+        changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in moving}
 
     def _shared_partitions(self) -> dict[NodeIndex, list[int]]:
         """Return, for each other member, the partitions that both it and this node own."""
@@ -283,26 +283,28 @@ class AntiEntropy:
         for _ in range(_MAX_ROUNDS):
             tree = yield from self.trees.tree(head)
             payload = frames.partition_payload(partition, tree.keys, tree.sums)
-            buckets, theirs = frames.read_differing((yield PeerRequest(frames.BUCKETS, keyspace.space, payload)))
+            buckets, peer_fingerprints = frames.read_differing(
+                (yield PeerRequest(frames.BUCKETS, keyspace.space, payload))
+            )
             missing: list[bytes] = []
             if buckets:
-                yield from self.trees.read(head, partial(_compare, frozenset(buckets), theirs, missing))
-            if not missing and not theirs:
+                yield from self.trees.read(head, partial(_compare, frozenset(buckets), peer_fingerprints, missing))
+            if not missing and not peer_fingerprints:
                 return
             yield from self._send_records(missing)
-            if theirs:
-                yield PeerRequest(frames.WANTED, keyspace.space, pack_full_column(list(theirs)))
+            if peer_fingerprints:
+                yield PeerRequest(frames.WANTED, keyspace.space, pack_full_column(list(peer_fingerprints)))
             if frames.NO_MORE in buckets:
                 return
         raise PeerCannotServe
 
     # ── responder ──
 
-    def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], theirs: Sequence[int]) -> Work:
+    def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], peer_roots: Sequence[int]) -> Work:
         yield from self._filling.wait_for_streams()
         mine = yield from self.trees.roots(list(map(keyspace.engine_head, partitions)))
-        found = zip(partitions, mine, theirs, strict=True)
-        return frames.numbers([partition for partition, own, their in found if own != their or own == DAMAGED])
+        found = zip(partitions, mine, peer_roots, strict=True)
+        return frames.numbers([partition for partition, own, peer_root in found if own != peer_root or own == DAMAGED])
 
     def _compare_buckets(self, keyspace: Keyspace, partition: int, count: int, sums: array[int]) -> Work:
         head = keyspace.engine_head(partition)
@@ -350,12 +352,12 @@ class AntiEntropy:
             chosen = list(keys[at : at + count])
             records = fitting_prefix(self._replica.present(chosen), self._frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
-            there = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
-            if there:
-                payload = write_payload([key for key, _ in there], [record for _, record in there])
-                self._metrics.merkle_keys_repaired_total += len(there)
+            present = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
+            if present:
+                payload = write_payload([key for key, _ in present], [record for _, record in present])
+                self._metrics.merkle_keys_repaired_total += len(present)
                 refused = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
-                if int.from_bytes(refused[:4], "little") == len(there):
+                if int.from_bytes(refused[:4], "little") == len(present):
                     # The peer's disk is full, or all of these records are corrupt there and are being repaired.
                     raise PeerCannotServe
                 is_whole = is_whole and not any(refused[:4])
@@ -369,12 +371,15 @@ def _add_fingerprints(buckets: frozenset[int], found: dict[bytes, int], pairs: S
 
 
 def _compare(
-    buckets: frozenset[int], theirs: dict[bytes, int], missing: list[bytes], pairs: Sequence[tuple[bytes, bytes]]
+    buckets: frozenset[int],
+    peer_fingerprints: dict[bytes, int],
+    missing: list[bytes],
+    pairs: Sequence[tuple[bytes, bytes]],
 ) -> None:
-    """Remove matching keys from ``theirs``. Add keys that the peer lacks or whose records differ to ``missing``."""
+    """Remove matching keys from ``peer_fingerprints``. Add keys that are absent or different there to ``missing``."""
     for key, record in pairs:
         if bucket_of(key) in buckets:
-            if theirs.get(key) == fingerprint(key, record):
-                del theirs[key]
+            if peer_fingerprints.get(key) == fingerprint(key, record):
+                del peer_fingerprints[key]
             else:
                 missing.append(key)

@@ -73,17 +73,17 @@ def read_partition(frame: bytes) -> tuple[int, int, array[int]]:
     return partition, keys, read_numbers(frame[HEAD_BYTES + _PARTITION_BYTES :])
 
 
-def differing_payload(buckets: Sequence[int], keys: Sequence[bytes], prints: Sequence[int]) -> bytes:
+def differing_payload(buckets: Sequence[int], keys: Sequence[bytes], fingerprints: Sequence[int]) -> bytes:
     """Encode the response to BUCKETS, which lists the differing buckets and their keys with fingerprints."""
-    return pack_full_column([numbers(buckets), numbers(prints)]) + pack_full_column(keys)
+    return pack_full_column([numbers(buckets), numbers(fingerprints)]) + pack_full_column(keys)
 
 
 def read_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
     """Decode the response to BUCKETS into the differing buckets and the fingerprints by key."""
     try:
-        (buckets, prints), end = unpack_full_column(payload, 0)
+        (buckets, fingerprints), end = unpack_full_column(payload, 0)
         keys, end = unpack_full_column(payload, end)
-        found = dict(zip(keys, read_numbers(prints), strict=True))
+        found = dict(zip(keys, read_numbers(fingerprints), strict=True))
     except ValueError as error:
         raise PeerProtocolError(f"malformed response to BUCKETS: {error}") from error
     if end != len(payload):
@@ -102,9 +102,9 @@ def read_wanted(frame: bytes) -> list[bytes]:
     return keys
 
 
-def fingerprints_payload(prints: Mapping[bytes, int]) -> bytes:
+def fingerprints_payload(fingerprints: Mapping[bytes, int]) -> bytes:
     """Encode a COLLECT or a PURGE: engine keys with the fingerprints of their records."""
-    return pack_full_column(list(prints)) + numbers(list(prints.values()))
+    return pack_full_column(list(fingerprints)) + numbers(list(fingerprints.values()))
 
 
 def read_fingerprints(frame: bytes) -> dict[bytes, int]:

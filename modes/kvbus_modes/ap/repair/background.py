@@ -186,7 +186,7 @@ class BackgroundTasks:
         self._send_keepalive(task, now, out)
         resume, task.resume = task.resume, partial(next, task.work)
         try:
-            asked = resume()
+            request = resume()
         except StopIteration as end:
             if task.answers is not None:
                 self._send(task, ANSWER, 0, BatchId(task.answers), end.value, now, out)
@@ -201,19 +201,19 @@ class BackgroundTasks:
             out.commit, self.has_written = out.commit or self.has_written, False
             out.traces += self.traces
             self.traces.clear()
-        if asked is None or not asked.waits:
+        if request is None or not request.waits:
             self._ready.append(task)
             # The short pause applies while any task is urgent, so that other tasks do not lengthen its pauses.
             is_urgent = any(each.urgent for each in self._ready)
             self._next_turn = now + (URGENT_SECONDS if is_urgent else RELAXED_SECONDS)
-        if asked is None:
+        if request is None:
             return
-        task.asked = task.peer if asked.peer is None else asked.peer
+        task.asked = task.peer if request.peer is None else request.peer
         batch = self._new_batch()
-        if asked.waits:
+        if request.waits:
             task.heard_at = now
             self.open[batch] = task
-        self._send(task, asked.kind, asked.space, batch, asked.payload, now, out)
+        self._send(task, request.kind, request.space, batch, request.payload, now, out)
 
     def _send(
         self,
@@ -243,11 +243,11 @@ def redirect_to(
     resume: Callable[[], PeerRequest | None] = partial(next, step)
     while True:
         try:
-            asked = resume()
+            request = resume()
         except StopIteration:
             return
         try:
-            answer = yield asked if asked is None else asked._replace(peer=peer)
+            answer = yield request if request is None else request._replace(peer=peer)
         except PeerCannotServe as error:
             resume = partial(step.throw, error)
         else:

@@ -51,5 +51,5 @@ class CrossDcPairs:
             return False
         if turn != _IN_PAIRS:
             return True
-        there = reachable | 1 << self._me
-        return [next((node for node in side if there >> node & 1), None) for side in sides] != [self._me, peer]
+        available = reachable | 1 << self._me
+        return [next((node for node in side if available >> node & 1), None) for side in sides] != [self._me, peer]

@@ -76,7 +76,7 @@ class HintedHandoff:
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
             if move.source == self._me and heads[0] not in before:
                 self._targets.update(dict.fromkeys(heads, move.target))
-        self._targets = {head: taker for head, taker in self._targets.items() if taker in self._owners.get(head, ())}
+        self._targets = {head: target for head, target in self._targets.items() if target in self._owners.get(head, ())}
         self._delivered_to = {
             head: self._delivered_to.get(head, 0) if before.get(head) == owners else 0
             for head, owners in self._owners.items()
@@ -174,16 +174,16 @@ class HintedHandoff:
         self._background.has_written = True
         self._background.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
-    def _release_moved(self, head: bytes, taker: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
+    def _release_moved(self, head: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
         """Reconcile a moved replica with its target node, and then remove it.
 
         Records that are written in the meantime are removed only after all owners have received them.
         """
-        fresh, taken_back = self._replica.changes.watch(head), self._rollbacks
+        fresh, rollbacks = self._replica.changes.watch(head), self._rollbacks
         try:
             space, partition = head[:4], partition_of_key(head)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
-            yield from redirect_to(taker, self._anti_entropy.reconcile(keyspace, partition))
+            yield from redirect_to(target, self._anti_entropy.reconcile(keyspace, partition))
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.forget(head)
             start = head
@@ -199,7 +199,7 @@ class HintedHandoff:
         finally:
             self._replica.changes.watched.pop(head, None)
         self._targets.pop(head, None)
-        if not fresh and taken_back == self._rollbacks:
+        if not fresh and rollbacks == self._rollbacks:
             # A scan for remaining records would pass over all removed ones in a single time slice.
             self._replica.changes.written.discard(head)
             self._delivered_to.pop(head, None)
@@ -225,13 +225,13 @@ class HintedHandoff:
         Reachable owners receive most writes directly. While another owner is unreachable, full resends to them
         therefore use exponential backoff.
         """
-        taker = self._targets.get(head)
-        if taker is not None:
+        target = self._targets.get(head)
+        if target is not None:
             move = self._topology.state.moves.get(partition_of_key(head))
             if move is not None and move.source == self._me:
                 # The target is still comparing with this replica and would send back any records removed here.
                 return
-            yield from self._release_moved(head, taker)
+            yield from self._release_moved(head, target)
         if head not in self._delivered_to:
             # No records remain, or the partition has moved or will move back to this node.
             return
@@ -239,12 +239,12 @@ class HintedHandoff:
         if head in self._replica.changes.written and self._now >= self._resend_backoff.get(head, _NO_BACKOFF)[0]:
             self._replica.changes.written.discard(head)
             self._delivered_to[head] = 0
-        given = self._delivered_to[head]
-        receivers = [owner for owner in owners if self._links.reachable() >> owner & 1 and not given >> owner & 1]
-        if given and not receivers:
+        delivered = self._delivered_to[head]
+        receivers = [owner for owner in owners if self._links.reachable() >> owner & 1 and not delivered >> owner & 1]
+        if delivered and not receivers:
             return
-        have_it = given | 1 << self._me | sum(1 << owner for owner in receivers)
-        is_everywhere = all(have_it >> owner & 1 for owner in owners)
+        holders = delivered | 1 << self._me | sum(1 << owner for owner in receivers)
+        is_everywhere = all(holders >> owner & 1 for owner in owners)
         start, is_empty = head, True
         while pairs := list(islice(self._replica.scan(start, head + AFTER_ALL), _BATCH_KEYS)):
             is_empty = False
@@ -269,7 +269,7 @@ class HintedHandoff:
             self._delivered_to[head], self._is_due = 0, True
             self._resend_backoff.pop(head, None)
         else:
-            self._delivered_to[head] = have_it
+            self._delivered_to[head] = holders
             # A link change since this pass began has reset the backoff.
             pause = min(self._resend_backoff.get(head, _NO_BACKOFF)[1] * 2, _LONGEST_PAUSE_SECONDS)
             self._resend_backoff[head] = self._now + pause, pause

@@ -79,18 +79,18 @@ class Rebalancer:
 
     def begin(self, out: Effects) -> None:
         """Start or resume all moves to this node."""
-        lacks, coming = self._ownership.pending_takeovers, partitions_to_copy(self._topology.state, self._me)
+        lacks, incoming = self._ownership.pending_takeovers, partitions_to_copy(self._topology.state, self._me)
         # Cancelled moves are forgotten, because their copied records will be removed.
-        self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *coming)}
+        self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *incoming)}
         self.copied.intersection_update(self._progress)
-        for partition in coming:
+        for partition in incoming:
             self._progress[partition].heard.clear()
         for partition in list(lacks):
             self._end_if_heard(partition)
         for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
             self._start(_TAKE_OVER, peer, self._take_over(peer), out)
-        givers = dict.fromkeys(self._copy_source(partition) for partition in coming if partition not in self.copied)
-        for peer in sorted(giver for giver in givers if giver is not None):
+        sources = dict.fromkeys(self._copy_source(partition) for partition in incoming if partition not in self.copied)
+        for peer in sorted(source for source in sources if source is not None):
             self._start(_COPY, peer, self._copy(peer), out)
         if any(progress.is_corrupt_here for progress in self._progress.values()):
             self._start(_DISCARD, self._me, self._discard(), out)
@@ -105,16 +105,16 @@ class Rebalancer:
 
     def _sources(self, partition: int) -> list[NodeIndex]:
         """Return the peers to reconcile with before this node counts as a replica of the partition."""
-        giver, heard = self._ownership.pending_takeovers.get(partition), self._progress[partition].heard
-        if giver is not None and giver not in heard:
-            return [giver]
+        source, heard = self._ownership.pending_takeovers.get(partition), self._progress[partition].heard
+        if source is not None and source not in heard:
+            return [source]
         return [owner for owner in self._other_owners(partition) if owner not in heard]
 
     def _copy_source(self, partition: int) -> NodeIndex | None:
         """Return the node to copy from, which is the source, or another owner if the source is corrupt or lost."""
-        giver, corrupt = source_of(self._topology.state, partition), self._progress[partition].corrupt_peers
-        if giver is not None and giver not in corrupt:
-            return giver
+        source, corrupt = source_of(self._topology.state, partition), self._progress[partition].corrupt_peers
+        if source is not None and source not in corrupt:
+            return source
         reachable = self._links.reachable()
         intact = [owner for owner in self._other_owners(partition) if reachable >> owner & 1 and owner not in corrupt]
         if not intact:

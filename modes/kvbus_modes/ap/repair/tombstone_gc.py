@@ -133,23 +133,28 @@ class TombstoneCollector:
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        prints = frames.read_fingerprints(frame)
+        fingerprints = frames.read_fingerprints(frame)
         if head.kind == frames.PURGE:
             if head.epoch == self._context.topology.epoch:
                 # Under a different epoch, a member may have joined that was not asked.
-                self._purge(prints, out)
+                self._purge(fingerprints, out)
             return
-        records, damage = self._replica.read(list(prints), out)
-        if prints:
+        records, damage = self._replica.read(list(fingerprints), out)
+        if fingerprints:
             self._asked_at[peer] = tick.now
         is_same = head.epoch == self._context.topology.epoch
-        if damage or self._ownership.pending_takeovers or not is_same or not (prints or self._has_delivered(peer)):
+        if (
+            damage
+            or self._ownership.pending_takeovers
+            or not is_same
+            or not (fingerprints or self._has_delivered(peer))
+        ):
             out.send_peer(peer, self._head(frames.ANSWER, head.batch, frames.CANNOT_READ))
             return
         latest = tick.wall_ms - self._grace_ms
         agreed = bytes(
-            record is None or (fingerprint(key, record) == asked and dead_since(record) <= latest)
-            for (key, asked), record in zip(prints.items(), records, strict=True)
+            record is None or (fingerprint(key, record) == expected and dead_since(record) <= latest)
+            for (key, expected), record in zip(fingerprints.items(), records, strict=True)
         )
         out.send_peer(peer, self._head(frames.ANSWER, head.batch) + agreed)
 
@@ -157,8 +162,8 @@ class TombstoneCollector:
         """Return a named gauge for each member that is blocking the collection."""
         return {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
 
-    def _has_delivered(self, asker: NodeIndex) -> bool:
-        return self._deliveries.proven_at >= self._asked_at.get(asker, inf)
+    def _has_delivered(self, requester: NodeIndex) -> bool:
+        return self._deliveries.proven_at >= self._asked_at.get(requester, inf)
 
     def _due(self, wall_ms: int) -> list[tuple[bytes, float]]:
         """Return the key prefix of each partition that may have collectable records, with its cut-off time.
@@ -224,22 +229,26 @@ class TombstoneCollector:
             yield None
         return b""
 
-    def _ask(self, prints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
-        """Return the entries of ``prints`` that every other member agrees to remove."""
+    def _ask(self, fingerprints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
+        """Return the entries of ``fingerprints`` that every other member agrees to remove."""
         for peer in self._others():
-            if prints:
+            if fingerprints:
                 self._asked = 1 << peer
-                answer = yield PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(prints), peer)
-                prints = {key: asked for (key, asked), agrees in zip(prints.items(), answer, strict=False) if agrees}
+                answer = yield PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(fingerprints), peer)
+                fingerprints = {
+                    key: expected
+                    for (key, expected), agrees in zip(fingerprints.items(), answer, strict=False)
+                    if agrees
+                }
         self._asked = 0
-        return prints
+        return fingerprints
 
-    def _purge(self, prints: Fingerprints, out: Effects) -> None:
+    def _purge(self, fingerprints: Fingerprints, out: Effects) -> None:
         """Remove the keys whose records have not changed."""
         found = {
             key: record
-            for key, record in zip(prints, self._replica.present(list(prints)), strict=True)
-            if record is not None and fingerprint(key, record) == prints[key]
+            for key, record in zip(fingerprints, self._replica.present(list(fingerprints)), strict=True)
+            if record is not None and fingerprint(key, record) == fingerprints[key]
         }
         with suppress(ReadOnly):
             count = self._replica.forget(list(found), list(found.values()))
@@ -257,6 +266,6 @@ def _choose(found: Fingerprints, latest: float, pairs: Sequence[tuple[bytes, byt
             found[key] = fingerprint(key, record)
 
 
-def _parts(prints: Fingerprints) -> list[Fingerprints]:
-    items = list(prints.items())
+def _parts(fingerprints: Fingerprints) -> list[Fingerprints]:
+    items = list(fingerprints.items())
     return [dict(items[at : at + _ASKED_KEYS]) for at in range(0, len(items), _ASKED_KEYS)]

@@ -57,19 +57,25 @@ no other replica. If a replica did not respond, it receives None.
 class Repair:
     """A repair in flight for keys of one replica set, with the responses so far from the nodes in ``others``.
 
-    The keys in ``anew`` are being overwritten, so they are repaired even if another replica is also corrupt.
+    The keys in ``overwritten`` are being overwritten, so they are repaired even if another replica is also corrupt.
     """
 
-    __slots__ = ("anew", "awaited", "found", "id", "keys", "lost", "others", "then", "until")
+    __slots__ = ("awaited", "found", "id", "keys", "lost", "on_done", "others", "overwritten", "until")
 
     def __init__(
-        self, keys: list[bytes], others: ReplicaSet, until: float, *, anew: Container[bytes], then: Repaired | None
+        self,
+        keys: list[bytes],
+        others: ReplicaSet,
+        until: float,
+        *,
+        overwritten: Container[bytes],
+        on_done: Repaired | None,
     ) -> None:
         self.keys = keys
         self.others = others
         self.until = until
-        self.anew = anew
-        self.then = then
+        self.overwritten = overwritten
+        self.on_done = on_done
         self.id = BatchId(0)
         self.awaited = 0
         self.found: dict[NodeIndex, list[bytes | None]] = {}
@@ -93,7 +99,7 @@ class Repair:
         for key, records in zip(self.keys, zip(*columns, strict=False), strict=False):
             if UNREADABLE in records:
                 self.lost[key] = None
-            if any(records) and (key in self.anew or key not in self.lost):
+            if any(records) and (key in self.overwritten or key not in self.lost):
                 merged[key] = reduce(merge, filter(None, records))
         return list(merged), list(merged.values()), min(map(len, columns))
 
@@ -139,10 +145,10 @@ class Repairs:
         for key, record in zip(keys, records, strict=True):
             self._enqueue(key, not saw_nothing and not removes_nothing(record))
 
-    def before_write(self, located: Located, then: Repaired, now: float, out: Effects) -> None:
-        """Repair the keys of puts or deletes, and then call ``then``.
+    def before_write(self, located: Located, on_done: Repaired, now: float, out: Effects) -> None:
+        """Repair the keys of puts or deletes, and then call ``on_done``.
 
-        The repair takes at most half of the operations' timeout. If there is no other replica, ``then`` is called
+        The repair takes at most half of the operations' timeout. If there is no other replica, ``on_done`` is called
         immediately.
         """
         others = located.replicas.without(self._me)
@@ -150,23 +156,29 @@ class Repairs:
             keys, columns = list(dict.fromkeys(located.engine_keys)), located.columns
             until = now + min(columns.options.deadline_ms * (_DEADLINE_SHARE / 1000), REPAIR_SECONDS)
             operations = zip(located.engine_keys, columns.values, columns.contexts, strict=True)
-            anew = {key for key, value, context in operations if value is not None or context}
-            self._ask(Repair(keys, others, until, anew=anew, then=then), now, out)
+            overwritten = {key for key, value, context in operations if value is not None or context}
+            self._ask(Repair(keys, others, until, overwritten=overwritten, on_done=on_done), now, out)
         else:
-            then(dict.fromkeys(located.engine_keys), now, out)
+            on_done(dict.fromkeys(located.engine_keys), now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
         """Start the next background repair, unless one is running."""
         while self._wanted and self._background is None:
-            first, anew = next(iter(self._wanted.items()))
+            first, is_overwritten = next(iter(self._wanted.items()))
             replicas = self._replicas_of(first)
-            like = [key for key, way in self._wanted.items() if way is anew and self._replicas_of(key) is replicas]
-            keys = like[:_KEYS_AT_ONCE]
+            similar = [
+                key
+                for key, flag in self._wanted.items()
+                if flag is is_overwritten and self._replicas_of(key) is replicas
+            ]
+            keys = similar[:_KEYS_AT_ONCE]
             for key in keys:
                 del self._wanted[key]
             others = replicas.without(self._me)
             if replicas.mask >> self._me & 1 and others.mask:
-                self._background = Repair(keys, others, now + REPAIR_SECONDS, anew=keys if anew else (), then=None)
+                self._background = Repair(
+                    keys, others, now + REPAIR_SECONDS, overwritten=keys if is_overwritten else (), on_done=None
+                )
                 if not self._ask(self._background, now, out):
                     # The remaining keys wait for the next tick.
                     return
@@ -210,10 +222,10 @@ class Repairs:
             else:
                 self._alarm.wake_by(round_up_to(repair.until, SWEEP_SECONDS))
 
-    def _enqueue(self, key: bytes, anew: bool) -> None:
+    def _enqueue(self, key: bytes, is_overwritten: bool) -> None:
         # A key that does not fit in the queue is repaired only when it is accessed again.
         if len(self._wanted) < _MAX_QUEUED or key in self._wanted:
-            self._wanted[key] = anew or self._wanted.get(key, False)
+            self._wanted[key] = is_overwritten or self._wanted.get(key, False)
 
     def _replicas_of(self, key: bytes) -> ReplicaSet:
         topology = self._topology
@@ -261,5 +273,5 @@ class Repairs:
         repair.awaited = 0
         if repair is self._background:
             self._background = None
-        if repair.then is not None:
-            repair.then(repair.lost if is_whole else None, now, out)
+        if repair.on_done is not None:
+            repair.on_done(repair.lost if is_whole else None, now, out)

@@ -37,8 +37,8 @@ class Hints:
         write. The owners in that data centre then reconcile over their local links.
         """
         self.add(missed & replicas.dc_masks.get(dc, 0), keys)
-        for far, mask in replicas.dc_masks.items():
-            if far != dc and missed & mask == mask != 0:
+        for remote_dc, mask in replicas.dc_masks.items():
+            if remote_dc != dc and missed & mask == mask != 0:
                 owners = [node for node in replicas.nodes if mask >> node & 1]
                 for number, owner in enumerate(owners):
                     self.add(1 << owner, [key for key in keys if crc32(key) % len(owners) == number])

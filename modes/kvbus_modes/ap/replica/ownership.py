@@ -90,7 +90,7 @@ class Ownership:
 
 def mark_unreadable(records: Sequence[bytes | None], indices: Sequence[int]) -> list[bytes | None]:
     """Return a copy of ``records`` in which those at ``indices`` are marked as unreadable."""
-    told = list(records)
+    marked = list(records)
     for index in indices:
-        told[index] = UNREADABLE
-    return told
+        marked[index] = UNREADABLE
+    return marked

@@ -56,11 +56,11 @@ class PeerRequestHandler:
         except ValueError as error:
             raise PeerProtocolError(str(error)) from error
         else:
-            if head.flags & frames.COUNTS and (strange := self._ownership.refused(keys, head.epoch)):
-                damaged = sorted({*damaged, *strange})
-            told = kept if head.flags & frames.REPLACES else {}
+            if head.flags & frames.COUNTS and (not_owned := self._ownership.refused(keys, head.epoch)):
+                damaged = sorted({*damaged, *not_owned})
+            reported = kept if head.flags & frames.REPLACES else {}
             flags = 0 if damaged else self._relays.pass_on(peer, head, frame, keys, kept, out)
-            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), damaged, told, flags)
+            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), damaged, reported, flags)
             if lsn is None:
                 acknowledge(True, 0.0, out)
             else:

@@ -43,15 +43,15 @@ class Relays:
         ``direct`` is the mask of the owners that must acknowledge the write themselves.
         """
         replicas, links = batch.replicas, self._links
-        there = batch.awaited & links.responsive(now)
-        near = replicas.dc_masks.get(links.dc, 0)
-        if not _is_met_locally(batch.requirement, near, there):
+        responsive = batch.awaited & links.responsive(now)
+        local_mask = replicas.dc_masks.get(links.dc, 0)
+        if not _is_met_locally(batch.requirement, local_mask, responsive):
             return 0
         relays = 0
         for site in replicas.dc_masks.values():
-            able = [node for node in replicas.nodes if (site & ~near & there & self._able) >> node & 1]
+            candidates = [node for node in replicas.nodes if (site & ~local_mask & responsive & self._able) >> node & 1]
             # A coordinator always uses the same relay, so that its writes to a key stay in order.
-            relay = able[links.me % len(able)] if able else None
+            relay = candidates[links.me % len(candidates)] if candidates else None
             if relay is not None and (behind := site & batch.awaited & ~direct & ~(1 << relay)):
                 self._open.setdefault(batch.id, {})[relay] = behind, batch.versions.located.engine_keys
                 batch.awaited &= ~behind
@@ -113,30 +113,30 @@ class Relays:
             or (partition := partition_of_key(keys[0])) >= topology.partitions
         ):
             return frames.RELAYS
-        near = [node for node in topology.owners[partition] if topology.members[node].dc == links.dc]
-        others = mask_of(near) & ~(1 << links.me)
+        local_owners = [node for node in topology.owners[partition] if topology.members[node].dc == links.dc]
+        others = mask_of(local_owners) & ~(1 << links.me)
         self._hints.add(others & ~links.writable(), keys)
         body = frame[HEAD_BYTES:]
         if kept:
-            _, came = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
-            records = frames.fitting_prefix([kept.get(key, record) for key, record in zip(keys, came, strict=True)])
+            _, received = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
+            records = frames.fitting_prefix([kept.get(key, record) for key, record in zip(keys, received, strict=True)])
             self._hints.add(others, keys[len(records) :])
             body = frames.NO_DIGEST + frames.write_payload(keys[: len(records)], list(filter(None, records)))
         batch, flags = self._new_batch(), head.flags & frames.SAW_NOTHING
         passed = pack_head(frames.WRITE, space=head.space, batch=batch, epoch=topology.epoch, flags=flags) + body
-        for node in near:
+        for node in local_owners:
             if (others & links.writable()) >> node & 1:
                 out.send_peer(node, passed)
                 links.wrote(node, len(passed), batch)
         return frames.RELAYS
 
 
-def _is_met_locally(requirement: Requirement, near: int, there: int) -> bool:
-    """Return whether the local nodes (mask ``near``) that are responsive (mask ``there``) satisfy the quorum.
+def _is_met_locally(requirement: Requirement, local_mask: int, responsive: int) -> bool:
+    """Return whether the nodes that are in both ``local_mask`` and ``responsive`` satisfy the quorum.
 
     The result is False for a strict quorum that remote nodes count towards, because it needs them if a local node fails
     in the meantime.
     """
-    if requirement.demanded and any(mask & ~near for mask, _ in requirement.clauses):
+    if requirement.demanded and any(mask & ~local_mask for mask, _ in requirement.clauses):
         return False
-    return requirement.met_by(near & there)
+    return requirement.met_by(local_mask & responsive)

@@ -40,11 +40,11 @@ class Replica:
         lease: EpochLease,
         *,
         is_filling: bool = False,
-        told: ChangeLog | None = None,
+        change_log: ChangeLog | None = None,
     ) -> None:
         self._engine = engine
         # The change log for clients that watch keys.
-        self._change_log = told or ChangeLog()
+        self._change_log = change_log or ChangeLog()
         self._lease = lease
         self._metrics = metrics
         # The corruption messages that have already been logged, up to a limit.
@@ -228,7 +228,7 @@ class Replica:
         kept: Kept = {}
         if merged != records:
             payload = write_payload(keys, merged)
-            kept = {key: now for key, now, came in zip(keys, merged, records, strict=True) if now != came}
+            kept = {key: now for key, now, received in zip(keys, merged, records, strict=True) if now != received}
         note_stored(self._lease, merged, present)
         return self.store(keys, merged, payload, present, out), kept
 

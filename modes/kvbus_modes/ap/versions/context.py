@@ -134,14 +134,14 @@ def join_all(contexts: Iterable[Context], dots: Iterable[Dot] = ()) -> Context:
         if not events:
             events = dict(context.events)
             continue
-        for actor, theirs in context.events.items():
+        for actor, other_events in context.events.items():
             ours = events.get(actor)
             if ours is None:
-                events[actor] = theirs
-            elif ours[1] or theirs[1]:
-                events[actor] = _folded(max(ours[0], theirs[0]), ours[1] + theirs[1])
-            elif theirs[0] > ours[0]:
-                events[actor] = theirs
+                events[actor] = other_events
+            elif ours[1] or other_events[1]:
+                events[actor] = _folded(max(ours[0], other_events[0]), ours[1] + other_events[1])
+            elif other_events[0] > ours[0]:
+                events[actor] = other_events
     for actor, counter in dots:
         upto, extra = events.get(actor, _NO_EVENTS)
         if extra or counter > upto + 1:

@@ -58,15 +58,15 @@ def remaining_ttls(record: bytes, wall_ms: int, newest: bool = False) -> list[in
     if record.startswith(ONE_SIBLING) and record[_FLAGS] == _LIVES:
         return [None]
     found = spans(record)
-    lives: dict[bytes, float] = {}
+    ttls: dict[bytes, float] = {}
     for span in [latest(record, found)] if newest and found else found:
         end: float = inf if span.flags == VALUE else 0.0
         if span.flags == EXPIRING:
             end = EXPIRY.unpack_from(record, span.begin + SIBLING_BYTES)[0]
         if end > wall_ms:
             value = record[span.value_begin : span.end]
-            lives[value] = max(end - wall_ms, lives.get(value, 0.0))
-    return [None if life == inf else int(life) for life in lives.values()]
+            ttls[value] = max(end - wall_ms, ttls.get(value, 0.0))
+    return [None if ttl == inf else int(ttl) for ttl in ttls.values()]
 
 
 def earliest_dead_since(pairs: Iterable[tuple[bytes, bytes]]) -> float:

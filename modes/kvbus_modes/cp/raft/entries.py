@@ -167,5 +167,5 @@ def _expected_records(
 
 
 def _conflict(revision: int) -> Conflict:
-    there = f"its revision is {revision}" if revision else "it does not exist"
-    return Conflict(f"the key is not at the expected revision: {there}", details={"rev": revision})
+    actual = f"its revision is {revision}" if revision else "it does not exist"
+    return Conflict(f"the key is not at the expected revision: {actual}", details={"rev": revision})

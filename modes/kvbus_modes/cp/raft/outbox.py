@@ -42,8 +42,8 @@ class Outbox:
                 self._send(peer, frame, after, durable, out)
         for peer, sent in beats.items():
             out.send_peer(peer, self._head(frames.BEATS, 0) + pack_beats(sent))
-        for (peer, after), given in answers.items():
-            self._send(peer, self._head(frames.BEAT_ANSWERS, 0) + pack_beat_answers(given), after, durable, out)
+        for (peer, after), responses in answers.items():
+            self._send(peer, self._head(frames.BEAT_ANSWERS, 0) + pack_beat_answers(responses), after, durable, out)
 
     def _send(self, peer: NodeIndex, frame: bytes, after: Lsn, durable: Lsn, out: Effects) -> None:
         if after <= durable:

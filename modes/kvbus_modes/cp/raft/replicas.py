@@ -90,9 +90,9 @@ class Replicas:
 
     def begin(self, now: float, output: Output) -> None:
         """Start all replicas and their election timers."""
-        is_forgetful = self._log.lost_votes or self._context.is_filling or self._context.is_copy
-        self.moves.apply_topology(now, output, is_forgetful=is_forgetful)
-        if is_forgetful:
+        may_have_lost_votes = self._log.lost_votes or self._context.is_filling or self._context.is_copy
+        self.moves.apply_topology(now, output, may_have_lost_votes=may_have_lost_votes)
+        if may_have_lost_votes:
             self._unrecorded_lost_votes = dict.fromkeys(self.moves.replicas_with_votes())
 
     def _new_group(self, number: int, members: Sequence[NodeIndex], place: int, now: float) -> Group:

@@ -46,15 +46,15 @@ class ReplicaMoves:
         self.target = TransferTarget(context.engine, context.links, snapshots, store, lambda: topology.epoch)
         self.source = TransferSource(context.me, topology, context.engine, groups, snapshots, log_of)
 
-    def apply_topology(self, now: float, output: Output, *, is_forgetful: bool = False) -> list[int]:
+    def apply_topology(self, now: float, output: Output, *, may_have_lost_votes: bool = False) -> list[int]:
         """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
 
-        ``is_forgetful`` means that the node may have lost votes. An incomplete replica then starts as a learner.
+        ``may_have_lost_votes`` means that the node may have lost votes. An incomplete replica then starts as a learner.
         """
         topology, stopped = self._topology, list[int]()
         self.source.release_transferred()
-        self.target.may_have_lost_votes |= is_forgetful
-        coming = set(partitions_to_copy(topology.state, self._me))
+        self.target.may_have_lost_votes |= may_have_lost_votes
+        incoming = set(partitions_to_copy(topology.state, self._me))
         for number in dict.fromkeys(topology.raft_group_of):
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
             place = move.epoch if move is not None and move.target == self._me else 0
@@ -66,13 +66,13 @@ class ReplicaMoves:
                 self._groups[number].set_members(owners, now, output)
             elif self._me in owners:
                 # A sole replica has no leader to rebuild it, so it needs its source even after it has lost votes.
-                is_lost = move is None or move.source is None or (is_forgetful and len(owners) > 1)
+                is_lost = move is None or move.source is None or (may_have_lost_votes and len(owners) > 1)
                 log = self._log_of(number, place)
                 if is_lost or not place or not log.learner or log.has_taken_over:
                     self._start_replica(number, owners, place, now)
                 else:
                     self._start_transfer(number, place)
-            elif number in coming and number not in self._groups:
+            elif number in incoming and number not in self._groups:
                 self._start_transfer(number, 0)
             elif (
                 number in self._groups
@@ -202,9 +202,9 @@ class ReplicaMoves:
         """Return for each copy the nodes that can supply it; the source of its move, if there is one, comes first."""
         sources: dict[int, Sequence[NodeIndex]] = {}
         for number in self.target.transfers:
-            giver = self._move_source(number)
-            others = [owner for owner in self._topology.owners[number] if owner not in (giver, self._me)]
-            sources[number] = others if giver is None else [giver, *others]
+            move_source = self._move_source(number)
+            others = [owner for owner in self._topology.owners[number] if owner not in (move_source, self._me)]
+            sources[number] = others if move_source is None else [move_source, *others]
         return sources
 
     def _move_source(self, number: int) -> NodeIndex | None:

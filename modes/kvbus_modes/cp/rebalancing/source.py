@@ -76,55 +76,55 @@ class TransferSource:
         self,
         peer: NodeIndex,
         number: int,
-        asked: TransferRequest,
-        give_way: Callable[[int], object],
+        request: TransferRequest,
+        step_down: Callable[[int], object],
         now: float,
         out: Effects,
     ) -> None:
-        """Send a target the data that it lacks. ``give_way`` transfers the leadership of a departing replica."""
+        """Send a target the data that it lacks. ``step_down`` transfers the leadership of a departing replica."""
         group = self.stopped.get(number) or self._groups.get(number)
-        if group is None or not self._has_data_for(group, asked):
+        if group is None or not self._has_data_for(group, request):
             # After the takeover the target continues as a learner with what it has.
             move = self._topology.state.moves.get(number)
             is_final = move is not None and (move.source, move.target) == (self._me, peer)
-            self._reject(peer, number, asked, FINAL * is_final, out)
+            self._reject(peer, number, request, FINAL * is_final, out)
             return
         # A sole replica has no other member to transfer the leadership to.
-        leads = group.lead is not None and len(self._topology.raft_owners[number]) > 1
+        is_leader = group.lead is not None and len(self._topology.raft_owners[number]) > 1
         try:
-            has_more = self._supply(peer, group, asked, LEADS * leads, now, out)
+            has_more = self._supply(peer, group, request, LEADS * is_leader, now, out)
         except CorruptionError as error:
             self._close_snapshot()
             self._corrupt[number] = now + _CORRUPT_SECONDS
             self._snapshots.corrupt[number] = None
             out.trace("damaged", reason=str(error))
-            self._reject(peer, number, asked, LEADS * leads, out)
+            self._reject(peer, number, request, LEADS * is_leader, out)
             has_more = False
-        if leads and not has_more and source_of(self._topology.state, number) == self._me:
-            give_way(number)
+        if is_leader and not has_more and source_of(self._topology.state, number) == self._me:
+            step_down(number)
 
     def _supply(
-        self, peer: NodeIndex, group: Group, asked: TransferRequest, flags: int, now: float, out: Effects
+        self, peer: NodeIndex, group: Group, request: TransferRequest, flags: int, now: float, out: Effects
     ) -> bool:
         """Send entries or a part of a snapshot, and return whether this node has more to send.
 
         Raises:
             CorruptionError: the snapshot cannot be read.
         """
-        number, log, at = group.number, group.log, asked.last
-        if self._continues_snapshot(peer, number, asked, now):
+        number, log, at = group.number, group.log, request.last
+        if self._continues_snapshot(peer, number, request, now):
             self._send(peer, number, self._payload, out)
             return True
-        if not (log.first - 1 <= at <= log.last and log.has(at, asked.last_term)):
+        if not (log.first - 1 <= at <= log.last and log.has(at, request.last_term)):
             # Applied entries are committed, so they are identical on both nodes.
-            at = asked.applied
+            at = request.applied
         if number in self._corrupt:
             # Another owner may have supplied committed entries beyond this log. They supersede it.
             at = min(at, log.last)
         # A target without data does not expect entries from a learner.
         if not log.first - 1 <= at <= log.last or (log.learner and not at):
             if now < self._corrupt.get(number, -inf):
-                self._reject(peer, number, asked, flags, out)
+                self._reject(peer, number, request, flags, out)
                 return False
             self._begin_snapshot(peer, number, group, now, out)
             return True
@@ -135,22 +135,22 @@ class TransferSource:
         has_more = at + len(entries) < log.last
         flags |= FINAL * (number in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner)
         terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
-        told = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
-        self._send(peer, number, told.encode(), out)
+        reply = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
+        self._send(peer, number, reply.encode(), out)
         return has_more
 
-    def _reject(self, peer: NodeIndex, number: int, asked: TransferRequest, flags: int, out: Effects) -> None:
+    def _reject(self, peer: NodeIndex, number: int, request: TransferRequest, flags: int, out: Effects) -> None:
         """Notify a target that this node cannot supply the data, so that it asks another owner."""
-        self._send(peer, number, Entries(asked.last, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
+        self._send(peer, number, Entries(request.last, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
 
-    def _has_data_for(self, group: Group, asked: TransferRequest) -> bool:
+    def _has_data_for(self, group: Group, request: TransferRequest) -> bool:
         """Return whether a replica can serve a target.
 
         A stopped learner can, because it may be the only replica that has the latest writes.
         """
         log = group.log
         if log.learner and log.is_whole:
-            return group.number in self.stopped and log.applied > 0 and log.last >= asked.applied
+            return group.number in self.stopped and log.applied > 0 and log.last >= request.applied
         return log.is_whole
 
     def release_transferred(self) -> None:
@@ -212,17 +212,17 @@ class TransferSource:
             del self._ranges[0]
         return True
 
-    def _continues_snapshot(self, peer: NodeIndex, number: int, asked: TransferRequest, now: float) -> bool:
+    def _continues_snapshot(self, peer: NodeIndex, number: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
         if self._sending is None or self._sending[:2] != (number, peer):
             return False
         sending = self._sending[2]
         sending.sent_at = now
         sending.group.log.pin(peer, sending.place.last, now)
-        if asked.snapshot == sending.place.last and asked.parts == sending.place.part:
+        if request.snapshot == sending.place.last and request.parts == sending.place.part:
             return True
-        if asked.snapshot == sending.place.last and asked.parts == sending.place.part + 1 and not sending.is_last:
-            sending.place = sending.place._replace(part=asked.parts)
+        if request.snapshot == sending.place.last and request.parts == sending.place.part + 1 and not sending.is_last:
+            sending.place = sending.place._replace(part=request.parts)
             self._payload = b"\1" + sending.next_part(is_small=True)
             return True
         self._close_snapshot()

@@ -169,8 +169,8 @@ class TransferTarget:
 
     def due_at(self) -> float:
         """Return the time at which the next request to a source is due."""
-        asking = [copy for copy in self.transfers.values() if copy.source is not None and copy.done_at is None]
-        return min((copy.ask_at for copy in asking), default=inf)
+        active = [copy for copy in self.transfers.values() if copy.source is not None and copy.done_at is None]
+        return min((copy.ask_at for copy in active), default=inf)
 
     def has_copied(self, number: int) -> bool:
         """Return whether a replica has been copied, except for its latest entries."""
@@ -211,27 +211,27 @@ class TransferTarget:
             copy.commit, copy.snapshot, copy.parts = place.last, 0, 0
 
     def _store_entries(self, number: int, copy: IncomingReplica, payload: bytes, now: float) -> None:
-        told, log = read_entries(payload), copy.log
-        if not log.is_whole and not told.flags & LOST_VOTES:
+        reply, log = read_entries(payload), copy.log
+        if not log.is_whole and not reply.flags & LOST_VOTES:
             # A partial snapshot is useless.
             log.clear()
             self._snapshots.drop(number)
             copy.commit = copy.snapshot = copy.parts = 0
         copy.ask_at = now
-        if told.previous > log.last or (told.entries and told.previous < log.applied):
+        if reply.previous > log.last or (reply.entries and reply.previous < log.applied):
             return
         is_substitute = copy.giver not in (None, copy.source)
-        if is_substitute and told.commit < told.previous + len(told.entries):
+        if is_substitute and reply.commit < reply.previous + len(reply.entries):
             # Only the node that the replica moves from decides which uncommitted entries the replica holds.
-            count = max(0, told.commit - told.previous)
-            told = told._replace(terms=told.terms[:count], entries=told.entries[:count], flags=told.flags & ~MORE)
-        if told.entries:
+            count = max(0, reply.commit - reply.previous)
+            reply = reply._replace(terms=reply.terms[:count], entries=reply.entries[:count], flags=reply.flags & ~MORE)
+        if reply.entries:
             # The log may hold entries from another source, which this one has not confirmed or is about to replace.
-            copy.commit = min(copy.commit, told.previous)
-            log.append_from_leader(told.previous, told.terms, told.entries, copy.commit)
-        copy.commit = max(copy.commit, min(told.commit, told.previous + len(told.entries)))
-        has_all = not told.flags & MORE
-        copy.is_source_empty = has_all and bool(told.flags & LOST_VOTES)
+            copy.commit = min(copy.commit, reply.previous)
+            log.append_from_leader(reply.previous, reply.terms, reply.entries, copy.commit)
+        copy.commit = max(copy.commit, min(reply.commit, reply.previous + len(reply.entries)))
+        has_all = not reply.flags & MORE
+        copy.is_source_empty = has_all and bool(reply.flags & LOST_VOTES)
         copy.ask_at = now + _POLL_SECONDS if has_all else now
         if is_substitute:
             if has_all and not copy.is_source_empty:
@@ -239,15 +239,15 @@ class TransferTarget:
                 copy.switch_to(copy.giver)
             return
         has_data = has_all and (copy.is_substituted or not copy.is_source_empty)
-        copy.is_near = has_data and not told.flags & LEADS * copy.is_moving
+        copy.is_near = has_data and not reply.flags & LEADS * copy.is_moving
         # The source may have stopped for another target, or under a topology that this node has not received yet.
-        if has_all and told.flags & FINAL and copy.place:
-            if not told.flags & LOST_VOTES:
+        if has_all and reply.flags & FINAL and copy.place:
+            if not reply.flags & LOST_VOTES:
                 # Another owner may have supplied entries of a term that the source never saw, and so never voted in.
-                term = max(told.term, log.term_at(log.last))
-                log.save(term, told.vote if term == told.term else 0)
+                term = max(reply.term, log.term_at(log.last))
+                log.save(term, reply.vote if term == reply.term else 0)
             copy.is_final = True
-            copy.is_forgetful = bool(told.flags & LOST_VOTES) or (copy.is_inherited and self.may_have_lost_votes)
+            copy.is_forgetful = bool(reply.flags & LOST_VOTES) or (copy.is_inherited and self.may_have_lost_votes)
 
     def _apply(self, number: int, copy: IncomingReplica, out: Effects) -> None:
         log = copy.log
@@ -269,11 +269,11 @@ class TransferTarget:
             return
         copy.ask_at = now + _RETRY_SECONDS
         log = copy.log
-        asked = TransferRequest(log.last, log.term_at(log.last), log.applied, 0, 0)
+        request = TransferRequest(log.last, log.term_at(log.last), log.applied, 0, 0)
         if not log.is_whole:
-            asked = TransferRequest(0, 0, 0, copy.snapshot, copy.parts)
+            request = TransferRequest(0, 0, 0, copy.snapshot, copy.parts)
         head = pack_head(frames.CARRY, space=number, batch=0, epoch=self._epoch())
-        out.send_peer(copy.source, head + asked.encode())
+        out.send_peer(copy.source, head + request.encode())
 
 
 @contextmanager

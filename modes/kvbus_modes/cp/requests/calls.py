@@ -38,7 +38,7 @@ def split_operations(
     deadline_ms, ttl_ms = int(options.deadline_ms * DEADLINE_SHARE), options.ttl_ms or 0
     shares: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
     if kind == "put" and len(set(engine_keys)) < len(engine_keys):
-        shares = [(group, once) for group, places in shares for once in _each_key_once(places, engine_keys)]
+        shares = [(group, distinct) for group, places in shares for distinct in _each_key_once(places, engine_keys)]
     if len(engine_keys) > most:
         shares = [(group, places[at : at + most]) for group, places in shares for at in range(0, len(places), most)]
     for group, places in shares:
@@ -127,7 +127,7 @@ class Calls:
                 if columns.kind == "incr":
                     call.fields = {"number": int(values[0])}
                 elif columns.options.with_ttl:
-                    call.note_lives(slot, [int.from_bytes(life, "little") or None for life in values[1:]])
+                    call.note_lives(slot, [int.from_bytes(ttl, "little") or None for ttl in values[1:]])
                     values = values[:1]
                 is_complete = call.settle(slot, answer[0], values if is_read else None)
             if receipt is not None:

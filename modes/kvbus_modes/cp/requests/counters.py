@@ -59,28 +59,32 @@ class PendingRecords:
         return [self._records[key] if key in self._records else found[key] for key in keys]
 
 
-def increments(asked: GroupRequest, ahead: PendingRecords, time_ms: int) -> tuple[Change, Numbers]:
+def increments(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> tuple[Change, Numbers]:
     """Return one entry for all increments of one key, and the result of each increment."""
-    key = asked.keys[0]
-    receipts = [[] if once is None else _receipts(key, once, time_ms) for once in asked.expected]
+    key = request.keys[0]
+    receipts = [
+        [] if increment_id is None else _receipts(key, increment_id, time_ms) for increment_id in request.expected
+    ]
     names = [name for each in receipts for name in each]
-    record, *told = ahead.find([key, *names])
-    known = {name: read_record(found, _BEFORE_ANY_EXPIRY_MS)[1] for name, found in zip(names, told, strict=True)}
+    record, *stored_receipts = ahead.find([key, *names])
+    known = {
+        name: read_record(found, _BEFORE_ANY_EXPIRY_MS)[1] for name, found in zip(names, stored_receipts, strict=True)
+    }
     revision, values = read_record(record, time_ms)
     numbers: Numbers = []
     written: dict[bytes, bytes] = {}
-    for by, own in zip(asked.values, receipts, strict=True):
+    for delta, own in zip(request.values, receipts, strict=True):
         if done := next((known[name] for name in own if known[name]), None):
             numbers.append(done[0])
             continue
-        number = _sum(values[0] if values else b"0", by or b"1")
+        number = _sum(values[0] if values else b"0", delta or b"1")
         numbers.append(number)
         if isinstance(number, bytes):
             values = [number]
             written[key] = number
             if own:
                 written[own[0]], known[own[0]] = number, [number]
-    expires_at_ms = time_ms + asked.ttl_ms if asked.ttl_ms else 0
+    expires_at_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
     if record and revision:
         expires_at_ms = expiry_of(record)
     return Change([*written], [*written.values()], [None] * len(written), time_ms, expires_at_ms), numbers
@@ -115,20 +119,20 @@ class Receipts:
         return group, keys
 
 
-def _receipts(key: bytes, once: bytes, time_ms: int) -> list[bytes]:
+def _receipts(key: bytes, increment_id: bytes, time_ms: int) -> list[bytes]:
     """Return the key for an increment's receipt, followed by the other keys at which a receipt may already exist."""
-    digest = blake2b(pack("<I", len(key)) + key + once, digest_size=16).digest()
+    digest = blake2b(pack("<I", len(key)) + key + increment_id, digest_size=16).digest()
     head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS
     # The previous leader's clock may have been ahead of this node's clock.
     return [head + pack(">I", each) + digest for each in (hour, hour - 1, hour + 1)]
 
 
-def _sum(number: bytes, by: bytes) -> bytes | ClientError:
+def _sum(number: bytes, delta: bytes) -> bytes | ClientError:
     if not _INTEGER.fullmatch(number):
         return BadRequest(
             "the key's value is not an integer, so it cannot be incremented; delete it or use another key"
         )
-    total = int(number) + int(by)
+    total = int(number) + int(delta)
     if not _MIN_VALUE <= total <= _MAX_VALUE:
         return BadRequest(f"the sum {total} does not fit in 64 bits")
     return b"%d" % total

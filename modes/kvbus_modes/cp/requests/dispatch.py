@@ -63,7 +63,7 @@ class Requests:
 
     def begin(
         self,
-        asked: GroupRequest,
+        group_request: GroupRequest,
         reply: Reply,
         now: float,
         output: Output,
@@ -74,7 +74,7 @@ class Requests:
     ) -> None:
         """Start operations that have used ``waited`` seconds of their deadline. ``reply`` is called exactly once."""
         number = next(self._numbers)
-        request = Request(number, asked, now - waited + asked.deadline_ms / 1000, reply, from_peer)
+        request = Request(number, group_request, now - waited + group_request.deadline_ms / 1000, reply, from_peer)
         self.in_flight[number] = request
         self._dispatch(request, now, output, out)
 
@@ -243,13 +243,13 @@ class Requests:
         return bool(is_reachable) and (request.asked.relays or not request.is_from_peer)
 
     def _serve(self, request: Request, group: Group, now: float, output: Output, out: Effects) -> None:
-        asked = request.asked
+        group_request = request.asked
         if not request.is_write:
             request.phase = Phase.READING
             group.read(request)
-            self.unconfirmed[asked.group] = None
+            self.unconfirmed[group_request.group] = None
         else:
-            self._writes.setdefault(asked.group, []).append(request)
+            self._writes.setdefault(group_request.group, []).append(request)
 
     def propose(self, now: float, output: Output, out: Effects) -> None:
         """Append this tick's writes to their groups' logs, in order of arrival."""
@@ -276,9 +276,9 @@ class Requests:
             return
         except ReadOnly as error:
             # Nothing was written, and another member may have free disk space.
-            gives_way = self._replicas.leader_transfer.transfer_away(group.number, now, output)
+            is_transferring = self._replicas.leader_transfer.transfer_away(group.number, now, output)
             for request in requests:
-                if not gives_way:
+                if not is_transferring:
                     self._fail(request, error, now, out)
                 elif request.is_from_peer:
                     self._redirect(request, None, now, out)
@@ -295,12 +295,12 @@ class Requests:
     def _forward_to_member(self, request: Request, now: float, out: Effects) -> None:
         owners = self._topology.raft_owners[request.asked.group]
         reachable = self._links.reachable() & ~(1 << self._me | request.refused)
-        asked = [owner for owner in owners if reachable >> owner & 1]
+        candidates = [owner for owner in owners if reachable >> owner & 1]
         hint = NodeIndex(self._leader_hints.get(request.asked.group, -1))
-        if asked:
+        if candidates:
             # If this node cannot reach the leader, another member may relay the operations.
-            relays = hint not in asked and (hint >= 0 or self._me in owners)
-            self._forward(request, hint if hint in asked else asked[0], now, out, relays=relays)
+            relays = hint not in candidates and (hint >= 0 or self._me in owners)
+            self._forward(request, hint if hint in candidates else candidates[0], now, out, relays=relays)
         else:
             self._abort(request, "too few members of the partition can be reached", now, out)
 

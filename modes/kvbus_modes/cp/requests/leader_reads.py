@@ -13,25 +13,25 @@ from kvbus_modes.cp.raft.entries import expiry_of, read_record
 _SCAN_BYTES = 1 << 20
 
 
-def read_local(engine: Engine, asked: GroupRequest, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
+def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
     """Execute a ``get`` or a ``scan``, and return the results and the expired keys. Corruption is an error result."""
     expired: list[bytes] = []
     try:
-        if asked.kind == "get":
-            records = engine.multi_get(asked.keys)
-            for key, record in zip(asked.keys, records, strict=True):
+        if request.kind == "get":
+            records = engine.multi_get(request.keys)
+            for key, record in zip(request.keys, records, strict=True):
                 if record and 0 < expiry_of(record) <= wall_ms:
                     expired.append(key)
             found = [read_record(record, wall_ms) for record in records]
-            if asked.values[0] == WITH_TTL:
+            if request.values[0] == WITH_TTL:
                 for record, (_, values) in zip(records, found, strict=True):
                     if record and values:
                         values.append(_remaining_ttl(record, wall_ms))
             return [*found], expired
-        limit = int(asked.expected[0] or b"1")
-        return [_scan(engine, asked.keys[0], asked.values[0] or b"", limit, wall_ms, expired)], expired
+        limit = int(request.expected[0] or b"1")
+        return [_scan(engine, request.keys[0], request.values[0] or b"", limit, wall_ms, expired)], expired
     except CorruptionError as error:
-        return [Corrupt(f"{error}; start the node with an empty data directory")] * len(asked.keys), []
+        return [Corrupt(f"{error}; start the node with an empty data directory")] * len(request.keys), []
 
 
 def _scan(

@@ -67,11 +67,11 @@ class LocalReads:
         replicas: Replicas,
         calls: Calls,
         new_batch: Callable[[], BatchId],
-        hand_back: LeaderFallback,
+        fall_back: LeaderFallback,
     ) -> None:
         self._topology, self._links = context.topology, context.links
         self._replicas, self._calls = replicas, calls
-        self._new_batch, self._fall_back = new_batch, hand_back
+        self._new_batch, self._fall_back = new_batch, fall_back
         self.awaiting_confirmation: dict[int, _Gets] = {}
         self.confirmed: list[_Gets] = []
         self.capable_peers = 0
@@ -85,12 +85,14 @@ class LocalReads:
             groups.append(number)
             chosen += places
         for peers, (groups, chosen) in shares.items():
-            part, its = (columns, keys) if len(shares) == 1 else (columns.select(chosen), [keys[at] for at in chosen])
+            part, part_keys = (
+                (columns, keys) if len(shares) == 1 else (columns.select(chosen), [keys[at] for at in chosen])
+            )
             if not peers:
                 self._fall_back(part, now, now, out)
                 continue
             batch = self._new_batch()
-            self.awaiting_confirmation[batch] = _Gets(part, its, groups, peers, now)
+            self.awaiting_confirmation[batch] = _Gets(part, part_keys, groups, peers, now)
             frame = self._frame(frames.READ_INDEX, batch, groups)
             for peer in peers:
                 out.send_peer(peer, frame)
@@ -110,10 +112,10 @@ class LocalReads:
         Raises:
             PeerProtocolError: The payload is not a list of group numbers.
         """
-        told, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
+        reply, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
         for number in _numbers(payload):
-            told += _term_and_commit(groups.get(number))
-        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, told))
+            reply += _term_and_commit(groups.get(number))
+        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, reply))
 
     def handle_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a peer's READ_INDEX_ANSWER.
@@ -124,14 +126,14 @@ class LocalReads:
         gets = self.awaiting_confirmation.get(head.batch)
         if gets is None or peer not in gets.peers:
             return
-        told = _numbers(payload)
-        if len(told) != 1 + 2 * len(gets.groups):
+        reply = _numbers(payload)
+        if len(reply) != 1 + 2 * len(gets.groups):
             raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(gets.groups)} requested groups")
         del self.awaiting_confirmation[head.batch]
         if head.epoch == self._topology.epoch:
-            gets.indexes = list(map(self._read_index, gets.groups, told[1::2], told[2::2]))
+            gets.indexes = list(map(self._read_index, gets.groups, reply[1::2], reply[2::2]))
         if gets.indexes and all(gets.indexes):
-            gets.wall_ms = told[0] if told[2] else self._replicas.wall_ms
+            gets.wall_ms = reply[0] if reply[2] else self._replicas.wall_ms
             self.confirmed.append(gets)
         else:
             self._fall_back(gets.columns, gets.begun, now, out)

@@ -39,9 +39,11 @@ class Request:
         "retry_at",
     )
 
-    def __init__(self, number: int, asked: GroupRequest, deadline: float, reply: Reply, is_from_peer: bool) -> None:
+    def __init__(
+        self, number: int, group_request: GroupRequest, deadline: float, reply: Reply, is_from_peer: bool
+    ) -> None:
         self.number = number
-        self.asked = asked
+        self.asked = group_request
         self.deadline = deadline
         self.reply = reply
         self.is_from_peer = is_from_peer
@@ -53,4 +55,4 @@ class Request:
         self.refused = 0
         self.retry_at = 0.0
         # A write must not be executed twice.
-        self.is_write = asked.kind in ("put", "incr")
+        self.is_write = group_request.kind in ("put", "incr")

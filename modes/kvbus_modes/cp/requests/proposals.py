@@ -66,12 +66,12 @@ def _combine(requests: Sequence[Request], time_ms: int) -> Change | None:
     values: list[bytes | None] = []
     expected: list[bytes | None] = []
     for request in requests:
-        asked = request.asked
-        if asked.kind != "put" or asked.ttl_ms != ttl_ms:
+        group_request = request.asked
+        if group_request.kind != "put" or group_request.ttl_ms != ttl_ms:
             return None
-        keys += asked.keys
-        values += asked.values
-        expected += asked.expected
+        keys += group_request.keys
+        values += group_request.values
+        expected += group_request.expected
     if len(requests) > 1 and (len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _SHARED_BYTES):
         return None
     return Change(keys, values, expected, time_ms, time_ms + ttl_ms if ttl_ms else 0)

@@ -31,9 +31,9 @@ class PutBatcher:
         if gathered is not columns:
             gathered.extend(columns)
 
-    def pop_due(self, under_way: int, now: float) -> list[RequestColumns]:
-        """Return all batched puts if they are due. ``under_way`` is the number of puts in flight."""
-        if under_way >= _BUSY_PUTS and self._count < _BATCH_RATIO * under_way and now < self.due_at:
+    def pop_due(self, in_flight: int, now: float) -> list[RequestColumns]:
+        """Return all batched puts if they are due. ``in_flight`` is the number of puts in flight."""
+        if in_flight >= _BUSY_PUTS and self._count < _BATCH_RATIO * in_flight and now < self.due_at:
             return []
         found, self._columns, self._count, self.due_at = list(self._columns.values()), {}, 0, inf
         return found

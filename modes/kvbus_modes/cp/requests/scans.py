@@ -79,10 +79,10 @@ class Scans:
     def _resume(self, page: Page, place: ScanPosition, now: float, out: Effects) -> None:
         """Read from ``place`` until the page is complete or a request to a leader is needed."""
         for _ in range(_MAX_LOCAL_PARTITIONS):
-            asked = self._build_request(page, place, now)
-            answers = self._read_own(asked, now, out) if page.request.options.stale else None
+            group_request = self._build_request(page, place, now)
+            answers = self._read_own(group_request, now, out) if page.request.options.stale else None
             if answers is None:
-                self._ask(asked, partial(self._handle_response, page, place), now, out)
+                self._ask(group_request, partial(self._handle_response, page, place), now, out)
                 return
             place = self._add(page, place, cast("Found", answers[0]))
             if self._is_complete(page, place, now):
@@ -121,7 +121,7 @@ class Scans:
         is_whole, found = answer
         page.keys.extend(key[ENGINE_HEAD_BYTES:] for key in found[::3])
         page.values.extend([value] for value in found[1::3])
-        page.ttls_ms.extend([int.from_bytes(life, "little") if life else None] for life in found[2::3])
+        page.ttls_ms.extend([int.from_bytes(ttl, "little") if ttl else None] for ttl in found[2::3])
         if is_whole:
             return ScanPosition(page.request.next_partition(place.partition + 1), b"")
         return ScanPosition(place.partition, page.keys[-1] + b"\0" if found else b"")
@@ -136,7 +136,7 @@ class Scans:
         fields: dict[str, object] = {**page.request.beside, "keys": page.keys}
         if page.request.with_values:
             fields["values"] = page.values
-        if page.request.with_ttl and any(life != [None] for life in page.ttls_ms):
+        if page.request.with_ttl and any(ttl != [None] for ttl in page.ttls_ms):
             fields["ttls_ms"] = page.ttls_ms
         fields["cursor"] = None if place.partition >= self._partitions else pack(">H", place.partition) + place.after
         page.request.call.fields = fields
