@@ -269,10 +269,10 @@ class SegmentRaftLog:
         if index <= known.applied:
             raise IndexError(f"group {group} has applied up to {known.applied}; index {index} must be higher")
         changed = self._writable(group)
-        take_back, before = self._store(keys, records), changed.applied
+        rollback, before = self._store(keys, records), changed.applied
 
         def undo() -> None:
-            take_back()
+            rollback()
             changed.applied = before
 
         changed.applied = index

@@ -227,9 +227,9 @@ def _check_tail(tail: bytes, segment: int, end: int) -> None:
     )
 
 
-def _corruption_error(segment: int, offset: int, what: str) -> CorruptionError:
-    return CorruptionError(what, segment_name(segment), offset)
+def _corruption_error(segment: int, offset: int, problem: str) -> CorruptionError:
+    return CorruptionError(problem, segment_name(segment), offset)
 
 
-def _version_error(path: str, what: object) -> ConfigError:
-    return ConfigError(f"{path} {what}: a newer kvbus wrote it; start that version")
+def _version_error(path: str, subject: object) -> ConfigError:
+    return ConfigError(f"{path} {subject}: a newer kvbus wrote it; start that version")

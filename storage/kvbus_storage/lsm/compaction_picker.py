@@ -176,14 +176,14 @@ class CompactionPicker:
             # A table that predates a guard can span several intervals, so include all tables that overlap it.
             while (wider := _overlapping(runs, chosen)) != chosen:
                 chosen = wider
-            there = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
-            oldest = there[-_RUNS_AT_ONCE * self._options.level0_runs :]
+            inputs_by_run = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
+            oldest = inputs_by_run[-_RUNS_AT_ONCE * self._options.level0_runs :]
             downwards = self._compaction(levels, [tables for _, tables in oldest], 1)
             if not _includes_any(downwards.tables, avoid):
                 yield downwards
                 continue
             longest = list[tuple[int, list[Table]]]()
-            for is_avoided, stretch in groupby(there, lambda each: _includes_any(each[1], avoid)):
+            for is_avoided, stretch in groupby(inputs_by_run, lambda each: _includes_any(each[1], avoid)):
                 longest = longest if is_avoided else max(longest, list(stretch), key=len)
             if len(longest) > 1 and len(longest) >= self._options.level0_runs:
                 inputs = [tables for _, tables in longest]
@@ -197,16 +197,16 @@ class CompactionPicker:
             self._cursors[level] = table.first_key
             yield self._compaction(levels, [[table]], level + 1)
 
-    def _compaction(self, levels: Levels, runs: list[list[Table]], to: int) -> Compaction:
+    def _compaction(self, levels: Levels, runs: list[list[Table]], target_level: int) -> Compaction:
         first, last = _bounds([table for run in runs for table in run])
-        below = [table for run in levels.level(to) for table in run.overlapping(first, last)]
+        below = [table for run in levels.level(target_level) for table in run.overlapping(first, last)]
         inputs = [*runs, below] if below else runs
         first, last = _bounds([table for run in inputs for table in run])
         only = inputs[0][0] if len(inputs) == len(inputs[0]) == 1 else None
         return Compaction(
             runs=inputs,
-            to=to,
-            drops_removals=not _overlaps_deeper_level(levels, to, first, last),
+            to=target_level,
+            drops_removals=not _overlaps_deeper_level(levels, target_level, first, last),
             moves=only is not None and not only.hidden and not only.meta.removals,
             removals=sum(table.meta.removals for run in runs for table in run),
         )

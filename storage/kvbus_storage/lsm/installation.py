@@ -80,7 +80,7 @@ class Installer:
             return error
         return None
 
-    def record_failure(self, what: str, error: Exception) -> None:
+    def record_failure(self, activity: str, error: Exception) -> None:
         """Record a failure, and clean up so that the operation can be retried.
 
         Raises:
@@ -98,7 +98,7 @@ class Installer:
         if isinstance(error, FileExistsError):
             # Skip the next table number, because the directory entry with that name may be impossible to delete.
             self._catalog.allocate_number()
-        logger.warning("%s failed and will be tried again: %s", what, error)
+        logger.warning("%s failed and will be tried again: %s", activity, error)
         self.remove_leftovers()
 
     def remove_leftovers(self) -> None:

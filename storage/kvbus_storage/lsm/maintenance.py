@@ -284,7 +284,7 @@ class Maintenance:
             if self._installer.attempt(lambda: self._install_flush(frozen, outcome)) is None:
                 self._start_next_job()
 
-    def _on_compaction_done(self, task: CompactionTask, to: int, number: int, outcome: Outcome) -> None:
+    def _on_compaction_done(self, task: CompactionTask, target_level: int, number: int, outcome: Outcome) -> None:
         # The task has only table numbers. A reference to an input table would delay the deletion of its file.
         known = {each.number: each.hidden for run in task.runs for each in run}
         self._installer.is_busy = False
@@ -309,7 +309,7 @@ class Maintenance:
             if each not in known[table.number]
         )
         edit = VersionEdit(
-            added=[AddedTable(to, number, meta) for meta in outcome],
+            added=[AddedTable(target_level, number, meta) for meta in outcome],
             removed=list(known),
             hidden=[(meta.number, start, end) for meta in outcome for start, end in late],
         )

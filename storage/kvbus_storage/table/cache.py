@@ -81,10 +81,10 @@ class BlockCache:
             # If many consecutive blocks have had hits, evict one anyway instead of cycling through the whole queue.
             may_spare = spared < _MOST_SPARED
             if self._small and (self._small_bytes * _SMALL_SHARE > self._budget_bytes or not self._main):
-                goes = self._evict_from_small(may_spare)
+                was_evicted = self._evict_from_small(may_spare)
             else:
-                goes = self._evict_from_main(may_spare)
-            spared = 0 if goes else spared + 1
+                was_evicted = self._evict_from_main(may_spare)
+            spared = 0 if was_evicted else spared + 1
 
     def _evict_from_small(self, may_spare: bool) -> bool:
         """Evict or promote the oldest block of the small queue, and return whether it was evicted."""

@@ -32,11 +32,11 @@ class StoredAs(IntEnum):
     ZSTD = 2
 
 
-def compress(data: bytes, how: Compression) -> tuple[bytes, StoredAs]:
+def compress(data: bytes, compression: Compression) -> tuple[bytes, StoredAs]:
     """Return the bytes to store and their compression type. Compression is used only if it saves an eighth."""
-    if how == "none":
+    if compression == "none":
         return data, StoredAs.PLAIN
-    if how == "lz4":
+    if compression == "lz4":
         stored, stored_as = _compress_lz4(data), StoredAs.LZ4
     else:
         stored, stored_as = _compress_zstd(data), StoredAs.ZSTD

@@ -60,9 +60,9 @@ class Index:
     bounds: array[int]
 
 
-def encode_stored(block: bytes, how: Compression) -> bytes:
+def encode_stored(block: bytes, compression: Compression) -> bytes:
     """Encode a block for storage, compressing it if that is worthwhile and appending its trailer."""
-    stored, stored_as = compress(block, how)
+    stored, stored_as = compress(block, compression)
     body = stored + bytes((stored_as,))
     return body + extend(0, body).to_bytes(_CRC_BYTES, "little")
 

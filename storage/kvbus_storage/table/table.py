@@ -110,9 +110,9 @@ class Table:
         """Return a view of this table in which the keys with ``start <= key < end`` are deleted."""
         if start >= end or start > self.last_key or self.first_key >= end or (start, end) in self.hidden:
             return self
-        twin = copy(self)
-        twin.hidden = (*self.hidden, (start, end))
-        return twin
+        clone = copy(self)
+        clone.hidden = (*self.hidden, (start, end))
+        return clone
 
     def visible(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
         """Return the parts of the half-open range ``start`` to ``end`` that have not been deleted, in order."""

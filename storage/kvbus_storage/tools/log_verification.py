@@ -41,9 +41,9 @@ class LogVerification:
             return
         last = self._there[-1]
         # A base segment other than segment 1 had a complete header before it became the base.
-        may_be_unborn = last > self._base or self._base == 1
-        unborn = last if may_be_unborn and self._was_being_created(last) else None
-        if unborn is not None:
+        may_be_incomplete = last > self._base or self._base == 1
+        incomplete = last if may_be_incomplete and self._was_being_created(last) else None
+        if incomplete is not None:
             last -= 1
         expected = self._base
         for number in (each for each in self._there if each <= last):
@@ -54,8 +54,8 @@ class LogVerification:
             expected = number + 1
         if expected <= last:
             yield _gap(expected, last)
-        if unborn is not None:
-            yield leftover(self._folder, segment_name(unborn), _KIND, "it was being created: no header, no records")
+        if incomplete is not None:
+            yield leftover(self._folder, segment_name(incomplete), _KIND, "it was being created: no header, no records")
 
     def _segment(self, number: int, *, is_last: bool) -> FileReport:
         before, self._before = self._before, None
@@ -76,9 +76,9 @@ class LogVerification:
         header = scan.header
         if header is None or before is None or (header.previous_end, header.last_lsn) == before:
             return
-        said = f"byte {header.previous_end} and LSN {header.last_lsn}"
-        what = f"the header continues {said}, the log before it ends at byte {before[0]} and LSN {before[1]}"
-        scan.damage.append(Damage(0, what))
+        claimed = f"byte {header.previous_end} and LSN {header.last_lsn}"
+        problem = f"the header continues {claimed}, the log before it ends at byte {before[0]} and LSN {before[1]}"
+        scan.damage.append(Damage(0, problem))
 
     def _header(self, number: int) -> SegmentHeader | None:
         try:

@@ -58,8 +58,8 @@ def _ending(scan: ManifestScan, size_bytes: int) -> str:
 def _changes(of: str, edits: list[PlacedEdit], limit: int) -> Listing:
     listing = Listing(of=of, columns=("edit at", "change"), prose=("change",), limit=limit)
     for placed in edits:
-        for words in _describe_edit(placed.edit):
-            listing.add(placed.offset, words)
+        for description in _describe_edit(placed.edit):
+            listing.add(placed.offset, description)
     return listing
 
 

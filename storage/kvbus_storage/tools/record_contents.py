@@ -52,8 +52,8 @@ def contents_of(record: LogRecord) -> Contents:
     if record.kind == Kind.APPLIED:
         applied = decode_applied(record.payload)
         keys = applied.batch.keys
-        words = f"group {applied.group} up to {applied.last}: {_first(keys)}"
-        return Contents(keys, list(map(len, applied.batch.records)), words)
+        summary = f"group {applied.group} up to {applied.last}: {_first(keys)}"
+        return Contents(keys, list(map(len, applied.batch.records)), summary)
     if record.kind == Kind.PURGE:
         keys = decode_keys(record.payload)
         return Contents(keys, ["purged"] * len(keys), _first(keys))

@@ -54,15 +54,15 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
     )
 
 
-def missing(name: str, kind: str, why: str) -> FileReport:
+def missing(name: str, kind: str, reason: str) -> FileReport:
     """Return the report for a required file that is missing."""
-    damage = [Damage(None, f"the file is missing: {why}")]
+    damage = [Damage(None, f"the file is missing: {reason}")]
     return FileReport(name=name, kind=kind, state="damaged", size_bytes=0, holds="", damage=damage)
 
 
-def leftover(folder: Folder, name: str, kind: str, why: str) -> FileReport:
+def leftover(folder: Folder, name: str, kind: str, reason: str) -> FileReport:
     """Return the report for an obsolete file."""
-    return FileReport(name=name, kind=kind, state="leftover", size_bytes=size_of(folder, name), holds=why)
+    return FileReport(name=name, kind=kind, state="leftover", size_bytes=size_of(folder, name), holds=reason)
 
 
 def size_of(folder: Folder, name: str) -> int:
@@ -82,6 +82,6 @@ def in_order(damage: Sequence[Damage]) -> list[Damage]:
     return sorted(damage, key=lambda each: each.offset or 0)
 
 
-def counted(count: int, one: str, many: str = "") -> str:
+def counted(count: int, one: str, plural: str = "") -> str:
     """Format a count with the singular or plural form of its noun."""
-    return f"{count:,} {one if count == 1 else many or one + 's'}"
+    return f"{count:,} {one if count == 1 else plural or one + 's'}"

@@ -28,8 +28,8 @@ def inspect_segment(file: ReadFile, name: str, *, limit: int, keys: bool) -> Ins
     for record, contents in scan.records():
         _add(records, record, contents)
         if keys and contents is not None:
-            for key, standing in zip(contents.keys, contents.sizes, strict=True):
-                entries.add(record.offset, standing, engine_key_text(key))
+            for key, size in zip(contents.keys, contents.sizes, strict=True):
+                entries.add(record.offset, size, engine_key_text(key))
     for record in scan.strays():
         _add(after, record, scan.contents(record))
     fields: dict[str, Cell] = {"segment": scan.number}
@@ -63,6 +63,6 @@ def _records(of: str, limit: int) -> Listing:
 
 def _add(listing: Listing, record: LogRecord, contents: Contents | None) -> None:
     count = 0 if contents is None else len(contents.keys)
-    words = "damaged" if contents is None else contents.summary
+    summary = "damaged" if contents is None else contents.summary
     size_bytes = len(record.payload)
-    listing.add(record.offset, record.lsn, kind_name(record.kind), count, size_bytes, record.synced, words)
+    listing.add(record.offset, record.lsn, kind_name(record.kind), count, size_bytes, record.synced, summary)

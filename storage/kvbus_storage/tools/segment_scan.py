@@ -135,9 +135,9 @@ class SegmentScan:
             "and recovery drops it"
         )
 
-    def _damage_at_end(self, what: str) -> None:
+    def _damage_at_end(self, problem: str) -> None:
         self.ending = f"at byte {self.end}, at a damaged record"
-        self.damage.append(Damage(self.end, what))
+        self.damage.append(Damage(self.end, problem))
         end: int | None = None
         for record in self.strays():
             if end is not None and record.offset != end:
@@ -165,5 +165,5 @@ def _find_magic(file: ReadFile, offset: int, limit: int) -> int | None:
     return None
 
 
-def _verb(what: str) -> str:
-    return f"is {what}" if what == "cut short" else what
+def _verb(problem: str) -> str:
+    return f"is {problem}" if problem == "cut short" else problem

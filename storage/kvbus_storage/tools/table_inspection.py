@@ -26,8 +26,8 @@ def inspect_table(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspe
         blocks.add(*_row(scan, block))
         if keys:
             for key, record in zip(block.keys, block.records, strict=True):
-                standing = "removed" if record is REMOVED else len(record)
-                entries.add(block.number, standing, engine_key_text(key))
+                size = "removed" if record is REMOVED else len(record)
+                entries.add(block.number, size, engine_key_text(key))
     return Inspection(
         kind="table",
         version=VERSION,

@@ -108,8 +108,8 @@ class TableScan:
         if denied:
             self.damage.append(Damage(self.footer.filter_offset, f"the filter omits {denied} of the table's keys"))
         if is_whole and (entries, removals) != (self.footer.entries, self.footer.removals):
-            said = f"{self.footer.entries} entries with {self.footer.removals} removals"
-            self._at_footer(f"the footer says {said}, the blocks have {entries} with {removals}")
+            claimed = f"{self.footer.entries} entries with {self.footer.removals} removals"
+            self._at_footer(f"the footer says {claimed}, the blocks have {entries} with {removals}")
 
     def _read_footer(self, name: str) -> Footer | None:
         meta = self._meta
@@ -123,8 +123,8 @@ class TableScan:
         if table_number(name) not in (None, footer.number):
             self._at_footer(f"the footer belongs to table {footer.number}")
         if meta is not None:
-            said = (meta.entries, meta.removals, meta.lsn)
-            if said != (footer.entries, footer.removals, footer.lsn):
+            claimed = (meta.entries, meta.removals, meta.lsn)
+            if claimed != (footer.entries, footer.removals, footer.lsn):
                 self._at_footer("entries, removals and LSN in the footer are not those that the manifest names")
         return footer
 
@@ -157,8 +157,8 @@ class TableScan:
         assert self.footer is not None
         at = self.footer.index_offset
         if index.bounds[-1] != self.footer.filter_offset:
-            what = f"the blocks end at byte {index.bounds[-1]}, the filter begins at {self.footer.filter_offset}"
-            self.damage.append(Damage(at, what))
+            problem = f"the blocks end at byte {index.bounds[-1]}, the filter begins at {self.footer.filter_offset}"
+            self.damage.append(Damage(at, problem))
         if not index.separators:
             self.damage.append(Damage(at, "the index has no block"))
         if any(low >= high for low, high in pairwise(index.separators)):
@@ -196,11 +196,11 @@ class TableScan:
         bloom = self.bloom.bloom
         return sum(hash_key(key) not in bloom for key in keys)
 
-    def _at_block(self, block: Block, what: str) -> None:
-        self.damage.append(Damage(block.offset, f"block {block.number}: {what}"))
+    def _at_block(self, block: Block, problem: str) -> None:
+        self.damage.append(Damage(block.offset, f"block {block.number}: {problem}"))
 
-    def _at_footer(self, what: str) -> None:
-        self.damage.append(Damage(self._footer_at, what))
+    def _at_footer(self, problem: str) -> None:
+        self.damage.append(Damage(self._footer_at, problem))
 
 
 def _decoded(block: bytes) -> tuple[list[bytes], list[bytes]]:

@@ -106,10 +106,10 @@ class _Verification:
 
     def _table_reports(self) -> Iterator[FileReport]:
         named = {} if self._whole is None else {added.meta.number: added for added in self._whole.added}
-        there = self._numbers(table_number)
-        for number in sorted({*named, *there}):
+        on_disk = self._numbers(table_number)
+        for number in sorted({*named, *on_disk}):
             name, added = table_name(number), named.get(number)
-            if number not in there:
+            if number not in on_disk:
                 yield missing(name, _TABLE, "the manifest names it")
             elif added is None and self._whole is not None:
                 yield leftover(self._folder, name, _TABLE, "no manifest names it")
@@ -140,10 +140,10 @@ class _Verification:
 def _check_table(name: str, added: AddedTable | None, file: ReadFile) -> Findings:
     scan = TableScan(file, name, None if added is None else added.meta)
     blocks = sum(1 for _ in scan.blocks())
-    words = [] if added is None else [f"level {added.level}"]
+    details = [] if added is None else [f"level {added.level}"]
     if scan.footer is not None:
-        words.append(f"{counted(scan.footer.entries, 'entry', 'entries')} in {counted(blocks, 'block')}")
-    return Findings(", ".join(words), in_order(scan.damage))
+        details.append(f"{counted(scan.footer.entries, 'entry', 'entries')} in {counted(blocks, 'block')}")
+    return Findings(", ".join(details), in_order(scan.damage))
 
 
 def _overlaps(added: list[AddedTable]) -> list[Damage]:
@@ -157,8 +157,8 @@ def _overlaps(added: list[AddedTable]) -> list[Damage]:
         for one, other in pairwise(tables):
             if other.meta.first_key <= one.meta.last_key:
                 key = engine_key_text(other.meta.first_key, _KEY_CHARACTERS)
-                what = f"tables {one.meta.number} and {other.meta.number} of level {level} overlap at {key}"
-                found.append(Damage(None, what))
+                problem = f"tables {one.meta.number} and {other.meta.number} of level {level} overlap at {key}"
+                found.append(Damage(None, problem))
     return found
 
 
