@@ -8,10 +8,12 @@ from itertools import repeat
 from typing import NamedTuple, cast
 
 from kvbus.client.failures import Siblings
+from kvbus.core.operations import OPERATIONS
 from kvbus.errors import ClientError, Overloaded, error_from_map
 
 Fields = Mapping[str, object]
 _DEFAULT_RETRY_MS = 20
+_SHAPES = {name: spec.reply for name, spec in OPERATIONS.items()}
 
 
 class PutReply(NamedTuple):
@@ -171,11 +173,12 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     """
     if reply.get("ok") is not True:
         return [error_of(reply.get("error")) for _ in range(count)]
-    if kind in ("get", "put", "delete", "cas"):
-        found = _read_outcomes(count, packed, reply) if kind == "get" else _write_outcomes(count, packed, reply)
+    shape = _SHAPES.get(kind)
+    if shape in ("values", "version"):
+        found = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
         found = _with_revisions(found, packed, reply) if "rev" in reply or "revs" in reply else found
         return _with_ttls(found, packed, reply) if "ttls_ms" in reply else found
-    if kind == "incr":
+    if shape == "number":
         number = reply.get("number")
         if type(number) is not int:
             raise MalformedReply("number is not an integer")

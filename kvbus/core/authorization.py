@@ -6,12 +6,12 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.operations import OPERATIONS
 from kvbus.errors import Unauthorized
 
-# Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
-_OPEN_OPERATIONS = frozenset({"hello", "ping", "topology", "stats", "admin.faults"})
-_READS = _OPEN_OPERATIONS | {"get", "mget", "scan", "watch"}
-_WRITES = _READS | {"put", "mput", "delete", "cas", "incr", "update"}
+_OPEN_OPERATIONS = frozenset(name for name, spec in OPERATIONS.items() if spec.role == "any")
+_READS = _OPEN_OPERATIONS | {name for name, spec in OPERATIONS.items() if spec.role == "read"}
+_WRITES = _READS | {name for name, spec in OPERATIONS.items() if spec.role == "write"}
 ROLES: Mapping[str, Collection[str]] = MappingProxyType({"read": _READS, "write": _WRITES, "admin": _WRITES})
 """The operations that each role permits. The admin role also permits every operation that starts with ``admin.``."""
 _MAX_SHOWN_CHARACTERS = 64

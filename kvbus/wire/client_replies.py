@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import chain
 
+from kvbus.core.operations import KEY_KINDS
 from kvbus.core.request import Call
 from kvbus.errors import ClientError, TooLarge
 from kvbus.wire.cbor import BYTES, NUMBER, dumps, head, with_lists_of_one
@@ -44,7 +45,7 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         _fill_batch(reply, call, reply_bytes)
     elif call.errors:
         return dumps({"id": call.id, "ok": False, "error": error_map(call.errors[0][1])})
-    elif call.kind in ("get", "put", "delete", "cas", "incr"):
+    elif call.kind in KEY_KINDS:
         if call.kind == "get":
             reply["values"] = call.values[0]
         if call.tokens[0] is not None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import cast
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.operations import KIND_OF, OPERATIONS, READS, in_scope
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.request import (
     DEADLINE_SHARE,
@@ -30,7 +31,7 @@ from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 from kvbus.wire.cbor import CborError, decode_map
 from kvbus.wire.plain_requests import plain_request
-from kvbus.wire.request_options import KIND_OF, NODE_OPS, UNSERVED, ServedKeyspace, check_names, options_of
+from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 
 __all__ = ["RETRY_AFTER_MS", "Intake", "ServedKeyspace"]
 
@@ -39,6 +40,8 @@ RETRY_AFTER_MS = 100
 _WAIT_STEP_MS = 50
 # When load is shed, a body longer than this is not decoded to find its id.
 _DECODED_SHED_BYTES = 1 << 18
+_RESERVED = frozenset(in_scope("reserved"))
+_KEY_ONLY_READS = frozenset(op for op in READS if OPERATIONS[op].arguments == ("key",))
 
 
 class Intake:
@@ -65,15 +68,10 @@ class Intake:
         self.refused: list[Call] = []
         self.operations = 0
         self._parsers: Mapping[str, Callable[[ClientOrigin | PeerOrigin, int | bytes, dict[str, object]], None]] = {
-            "get": self._single,
-            "put": self._single,
-            "delete": self._single,
-            "cas": self._single,
-            "incr": self._single,
-            "mget": self._batch,
-            "mput": self._batch,
-            "scan": self._scan,
-            **dict.fromkeys(NODE_OPS, self._node_request),
+            **dict.fromkeys(in_scope("key"), self._single),
+            **dict.fromkeys(in_scope("batch"), self._batch),
+            **dict.fromkeys(in_scope("range"), self._scan),
+            **dict.fromkeys(in_scope("node", "membership", "fault"), self._node_request),
         }
 
     def open(self, name: str, keyspace: ServedKeyspace) -> None:
@@ -170,7 +168,7 @@ class Intake:
         self.refused.append(call)
 
     def _unknown(self, op: str, fields: dict[str, object]) -> ClientError:
-        if op in UNSERVED:
+        if op in _RESERVED:
             name = request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
             keyspace = self._keyspaces.get(name)
             if keyspace is None:
@@ -189,7 +187,7 @@ class Intake:
         options = options_of(fields, op, keyspace)
         key = request_fields.key(fields.get("key"), self._limits)
         call = Call(origin, request_id, op, op, 1, False, keyspace.token_name)
-        if op == "get":
+        if op in _KEY_ONLY_READS:
             columns = self._column_for(call, name, options, [key])
         elif op == "incr":
             by, once = request_fields.increment(fields)
@@ -314,7 +312,8 @@ class Intake:
                 f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
             )
         if KIND_OF[op] not in keyspace.operations:
-            instead = ": concurrent increments would conflict; use a CP keyspace" if op == "incr" else ""
+            hint = OPERATIONS[op].unsupported_hint
+            instead = f": {hint}" if hint else ""
             raise Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}{instead}")
         return keyspace
 

@@ -15,14 +15,6 @@ _MAX_TEXT = 4096
 End = Literal["sender", "receiver"]
 ENDS: tuple[End, ...] = ("sender", "receiver")
 
-FIELDS: Mapping[str, frozenset[str]] = {
-    "admin.partition": frozenset({"sides", "ways"}),
-    "admin.fault": frozenset({"sides", "ways", "kind", "at", "chance", "ms", "jitter_ms"}),
-    "admin.faults": frozenset(),
-    "admin.heal": frozenset(),
-}
-"""The fields that each fault operation accepts in addition to the common request fields."""
-
 
 class FaultRequest(NamedTuple):
     """The rules to install, one per link direction, and the ends of the links at which they apply."""

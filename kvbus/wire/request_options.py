@@ -1,4 +1,4 @@
-"""The fields of each operation, and their conversion to request options. Source: PROTOCOL.md, "Request fields"."""
+"""Checks the field names of a request and converts its options. Source: PROTOCOL.md, "Request fields"."""
 
 from __future__ import annotations
 
@@ -6,68 +6,24 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvbus.core.membership.features import gated_settings
+from kvbus.core.operations import COMMON_FIELDS, KIND_OF, OPERATIONS
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
     Options,
 )
-from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
-from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, Unsupported
-from kvbus.wire import fault_requests, request_fields
+from kvbus.wire import request_fields
 
 MAX_TTL_MS = 1 << 46
-_ADMIN_OPS = ("admin.flush", "admin.compact", "admin.digests", "admin.repair")
-NODE_OPS = frozenset(
-    {"hello", "ping", "topology", "stats", WATCH, *_ADMIN_OPS, *MEMBER_OPERATIONS, *fault_requests.FIELDS}
-)
-_COMMON = frozenset({"id", "op", "ks", "deadline_ms"})
-_READ_OPTIONS = frozenset({"r", "pr", "cl", "stale", "receipt"})
-_WRITE_OPTIONS = frozenset({"w", "pw", "cl", "session", "seq", "rev", "receipt"})
-_FIELDS: Mapping[str, frozenset[str]] = {
-    "get": _COMMON | _READ_OPTIONS | {"key", "explain", "with_ttl"},
-    "mget": _COMMON | _READ_OPTIONS | {"keys", "with_ttl"},
-    "put": _COMMON | _WRITE_OPTIONS | {"key", "value", "ctx", "ttl_ms"},
-    "mput": _COMMON | _WRITE_OPTIONS | {"keys", "values", "ctxs", "ttl_ms"},
-    "delete": _COMMON | _WRITE_OPTIONS | {"key", "ctx"},
-    "cas": _COMMON | _WRITE_OPTIONS | {"key", "value", "ttl_ms"},
-    "incr": _COMMON | _WRITE_OPTIONS | {"key", "by", "once", "ttl_ms"},
-    "scan": _COMMON | _READ_OPTIONS | {"prefix", "limit", "cursor", "with_values", "with_ttl"},
-    "hello": _COMMON | {"v", "client"},
-    "ping": _COMMON,
-    "topology": _COMMON | {"epoch"},
-    "stats": _COMMON,
-    WATCH: _COMMON | {"prefix", "partitions", "cursor", "position", "wait_ms"},
-    **dict.fromkeys(_ADMIN_OPS, _COMMON),
-    "admin.repair": _COMMON | {"partition"},
-    "admin.join": _COMMON
-    | {"name", "client", "peer", "gossip", "dc", "rack", "weight", "voter", "cluster", "leader_dc", "keyspaces"}
-    | {"features"},
-    "admin.leave": _COMMON | {"name", "lost", "force", "preview"},
-    "admin.keyspace": _COMMON | {"name", "mode", "r", "w", "availability", "conflicts", *gated_settings()},
-    "admin.weigh": _COMMON | {"name", "weight", "preview"},
-    **{op: _COMMON | names for op, names in fault_requests.FIELDS.items()},
-}
-_PLAIN: Mapping[str, frozenset[str]] = {
-    "get": frozenset({"id", "op", "ks", "key"}),
-    "mget": frozenset({"id", "op", "ks", "keys"}),
-    "put": frozenset({"id", "op", "ks", "key", "value"}),
-    "mput": frozenset({"id", "op", "ks", "keys", "values"}),
-    "delete": frozenset({"id", "op", "ks", "key"}),
-    "cas": frozenset({"id", "op", "ks", "key", "value", "rev"}),
-    "incr": frozenset({"id", "op", "ks", "key", "by", "once"}),
-    "scan": frozenset({"id", "op", "ks"}),
-}
+_FIELDS = {op: frozenset((*COMMON_FIELDS, *spec.arguments, *spec.options)) for op, spec in OPERATIONS.items()}
+_FIELDS["admin.keyspace"] |= frozenset(gated_settings())
+_PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) for op in KIND_OF}
 """For each operation, the fields that set no options in any mode."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
 )
-UNSERVED = frozenset({"update"})
-KIND_OF = {
-    "get": "get", "mget": "get", "put": "put", "mput": "put", "delete": "delete", "cas": "cas", "incr": "incr",
-    "scan": "scan",
-}  # fmt: skip
 
 
 class ServedKeyspace(NamedTuple):

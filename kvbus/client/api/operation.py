@@ -5,10 +5,6 @@ from __future__ import annotations
 from kvbus.client.api.options import RequestParams
 from kvbus.client.replies import Outcome
 
-WRITES = frozenset({"put", "delete", "cas", "incr"})
-PACKED = {"get": "mget", "put": "mput"}
-"""The operations that can be batched, each with the name of its batch operation."""
-
 
 class Operation:
     """A request and, once it has completed, its ``outcome``. Clients subclass it to be notified of the outcome.

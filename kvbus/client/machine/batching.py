@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvbus.client.api.operation import PACKED, Operation
+from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.operations import BATCH_FOR
 from kvbus.wire.cbor import dumps
 
 FRAME_KEYS = 256
@@ -49,7 +50,7 @@ class Frame:
         operations = self.operations
         first = operations[0]
         fields: dict[str, object] = {"id": request_id}
-        if first.kind in PACKED and len(operations) > 1:
+        if first.kind in BATCH_FOR and len(operations) > 1:
             self._encode_columns(fields)
         else:
             fields["op"] = first.kind
@@ -68,7 +69,7 @@ class Frame:
 
     def _encode_columns(self, fields: dict[str, object]) -> None:
         operations = self.operations
-        fields["op"] = PACKED[operations[0].kind]
+        fields["op"] = BATCH_FOR[operations[0].kind]
         fields["keys"] = [operation.key for operation in operations]
         if operations[0].kind == "put":
             fields["values"] = [operation.value for operation in operations]
@@ -92,7 +93,7 @@ def pack(
     for operation in operations:
         key, kind, terms = operation.key, operation.kind, operation.terms
         group = ANY_NODE if table is None or key is None else 0 if everywhere else table.group_of(terms.keyspace, key)
-        if key is None or not packing or operation.alone or kind not in PACKED:
+        if key is None or not packing or operation.alone or kind not in BATCH_FOR:
             single = Frame(group)
             frames.append(single)
             single.operations.append(operation)

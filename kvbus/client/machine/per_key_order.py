@@ -15,10 +15,12 @@ from typing import cast
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.batching import FRAME_BYTES, Frame
+from kvbus.core.operations import OPERATIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
 
 _DEADLINE_SHARE = 0.1
 """The fraction of its timeout that an operation may lose by joining a frame, since a frame has one deadline."""
+_OVERLAP = {name: spec.overlap for name, spec in OPERATIONS.items()}
 
 
 class KeyOrders:
@@ -110,9 +112,9 @@ class KeyOrders:
 def _are_interchangeable(one: Operation, other: Operation) -> bool:
     """Return whether two operations on the same key may take effect in either order.
 
-    Only one of several writes that expect the same revision can succeed. Sending them together avoids a long queue when
-    many tasks update one key.
+    Sending such operations together avoids a long queue when many tasks update one key.
     """
     if one.kind != other.kind:
         return False
-    return one.kind == "get" or (one.kind in ("delete", "cas") and one.terms == other.terms) or one.kind == "incr"
+    overlap = _OVERLAP.get(one.kind)
+    return overlap == "always" or (overlap == "equal_options" and one.terms == other.terms)

@@ -26,7 +26,7 @@ from math import inf
 from typing import Literal, NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
-from kvbus.client.api.operation import WRITES, Operation
+from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
 from kvbus.client.machine.discovery import TopologyDiscovery
@@ -38,6 +38,7 @@ from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
 from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.timeouts import no_answer, queue_timeout, timeout, unknown_outcome, unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
+from kvbus.core.operations import WRITES
 from kvbus.errors import (
     ClientError,
     Internal,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from kvbus.client.api.operation import WRITES, Operation
+from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import NodeConnections
 from kvbus.client.replies import Outcome
+from kvbus.core.operations import WRITES
 from kvbus.errors import RequestTimeout, Unauthorized
 
 

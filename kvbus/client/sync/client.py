@@ -11,7 +11,7 @@ from time import monotonic, sleep
 from typing import Self
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
-from kvbus.client.api.operation import WRITES, Operation
+from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Change
@@ -24,6 +24,7 @@ from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.operations import WRITES
 
 
 class Client(BlockingOperations):

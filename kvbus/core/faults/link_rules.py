@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from math import inf
 from random import Random
 
+from kvbus.core.operations import in_scope
 from kvbus.errors import ConfigError
 
 PARTITION = "partition"
 KINDS = ("drop", "delay", "duplicate", "clog")
 """The kinds of rule that ``admin.fault`` can set. A network partition has its own operation."""
-OPERATIONS = ("admin.partition", "admin.fault", "admin.faults", "admin.heal")
+OPERATIONS = in_scope("fault")
 MAX_MS = 60_000
 HELD_BYTES = 16 << 20
 _FRAME_OVERHEAD_BYTES = 64

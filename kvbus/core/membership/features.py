@@ -1,7 +1,7 @@
 """The features that some released version lacks. Source: PEER_PROTOCOL.md, "Features".
 
 An entry in ``FEATURES`` makes a node announce the feature and reject its operations and settings until the other
-members have announced it too.
+members have announced it too. The features of operations come from :mod:`kvbus.core.operations`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.operations import OPERATIONS
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -26,8 +27,12 @@ class Feature:
     settings: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
 
 
+def _gated_kinds(feature: str) -> tuple[str, ...]:
+    return tuple(name for name, spec in OPERATIONS.items() if spec.feature == feature)
+
+
 FEATURES: dict[str, Feature] = {
-    "incr": Feature(operations=("incr",)),
+    **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil, inf
 
+from kvbus.core.operations import WRITES
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
 from kvbus.core.tick import Effects
@@ -134,7 +135,7 @@ class HeldOperations:
         size = 0
         while (part := order.next(key)) is not None and len(begun) < _MAX_BATCH_OPERATIONS and size < _MAX_BATCH_BYTES:
             options = _deduct_wait(part.options, now - self._since.get(part, now))
-            if begun and (part.kind != begun[0].kind or (part.kind != "get" and options != begun[0].options)):
+            if begun and (part.kind != begun[0].kind or (part.kind in WRITES and options != begun[0].options)):
                 break
             order.begin(key)
             self._since.pop(part, None)

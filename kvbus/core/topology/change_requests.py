@@ -12,13 +12,14 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.features import gated_settings
+from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
-MEMBER_OPERATIONS = ("admin.join", "admin.leave", "admin.weigh", "admin.keyspace")
+MEMBER_OPERATIONS = in_scope("membership")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _MODES = ("ap", "cp")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")

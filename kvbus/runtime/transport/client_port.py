@@ -9,6 +9,7 @@ from time import monotonic
 import zmq
 
 from kvbus.core.metrics import Metrics
+from kvbus.core.operations import READS
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.errors import Overloaded
 from kvbus.runtime.transport.back_pressure import PAUSE_SECONDS, BackPressure
@@ -227,7 +228,7 @@ class ClientPort:
         if fresh_bytes < TRACKED_BYTES:
             self._send(body, _NOBLOCK)
             backlog.fresh_bytes = fresh_bytes
-        elif call.kind in ("get", "scan") and not backlog.has_room(len(body)):
+        elif call.kind in READS and not backlog.has_room(len(body)):
             self._unread.behind[origin.routing_id] = 0.0
             call.fail(_UNREAD)
             self._socket.send(encode_reply(call, self._reply_bytes), _NOBLOCK)

@@ -1,0 +1,131 @@
+"""The table of client operations. Source: PROTOCOL.md, "Operations" and "Request fields".
+
+Request parsing, authorization, the feature gate, per-key ordering and the clients all derive their lists from this
+table. They do so at import, so a request costs only a lookup in a set or a dictionary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+Scope = Literal["key", "batch", "range", "node", "membership", "fault", "reserved"]
+Role = Literal["any", "read", "write", "admin"]
+ReplyShape = Literal["values", "version", "number", "fields"]
+Overlap = Literal["never", "equal_options", "always"]
+
+
+class OperationSpec(NamedTuple):
+    """The description of one operation.
+
+    Attributes:
+        scope: What the operation addresses. A mode serves ``key``, ``batch`` and ``range`` operations, and the node
+            serves ``node``, ``membership`` and ``fault`` operations. Every mode rejects a ``reserved`` operation.
+        role: The lowest role that permits the operation. ``any`` also ignores a client's keyspace restrictions.
+        arguments: The request fields that set no option. Every operation also accepts ``COMMON_FIELDS``.
+        options: The other request fields. Each mode declares which of them it supports.
+        is_write: Whether the operation changes keys. A client never resends a write that may have reached a node.
+        reply: The shape of the reply: values with a version token, only a version token, the integer ``number``, or a
+            map that the client returns without decoding it.
+        overlap: Whether a client may have several consecutive operations of this kind in flight on one key.
+        batch_of: For a batch, the operation that it applies to each key.
+        feature: The feature that the other members must support first. Set it for every new ``key`` operation.
+        unsupported_hint: The advice in the error for a keyspace whose mode does not serve the operation.
+    """
+
+    scope: Scope
+    role: Role
+    arguments: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    is_write: bool = False
+    reply: ReplyShape = "fields"
+    overlap: Overlap = "never"
+    batch_of: str | None = None
+    feature: str | None = None
+    unsupported_hint: str = ""
+
+
+COMMON_FIELDS = ("id", "op", "ks", "deadline_ms")
+_READ = ("r", "pr", "cl", "stale", "receipt")
+_WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
+
+OPERATIONS: Mapping[str, OperationSpec] = {
+    "get": OperationSpec("key", "read", ("key",), (*_READ, "explain", "with_ttl"), reply="values", overlap="always"),
+    "put": OperationSpec("key", "write", ("key", "value"), (*_WRITE, "ctx", "ttl_ms"), is_write=True, reply="version"),
+    "delete": OperationSpec(
+        "key", "write", ("key",), (*_WRITE, "ctx"), is_write=True, reply="version", overlap="equal_options"
+    ),
+    # Only one of several writes that expect the same revision can succeed, so their order does not matter.
+    "cas": OperationSpec(
+        "key",
+        "write",
+        ("key", "value", "rev"),
+        (*_WRITE, "ttl_ms"),
+        is_write=True,
+        reply="version",
+        overlap="equal_options",
+    ),
+    "incr": OperationSpec(
+        "key",
+        "write",
+        ("key", "by", "once"),
+        (*_WRITE, "ttl_ms"),
+        is_write=True,
+        reply="number",
+        overlap="always",
+        feature="incr",
+        unsupported_hint="concurrent increments would conflict; use a CP keyspace",
+    ),
+    "mget": OperationSpec("batch", "read", ("keys",), (*_READ, "with_ttl"), reply="values", batch_of="get"),
+    "mput": OperationSpec(
+        "batch",
+        "write",
+        ("keys", "values"),
+        (*_WRITE, "ctxs", "ttl_ms"),
+        is_write=True,
+        reply="version",
+        batch_of="put",
+    ),
+    "scan": OperationSpec("range", "read", ("prefix", "limit", "cursor", "with_values"), (*_READ, "with_ttl")),
+    "update": OperationSpec("reserved", "write"),
+    "watch": OperationSpec("node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms")),
+    # Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
+    "hello": OperationSpec("node", "any", ("v", "client")),
+    "ping": OperationSpec("node", "any"),
+    "topology": OperationSpec("node", "any", ("epoch",)),
+    "stats": OperationSpec("node", "any"),
+    "admin.faults": OperationSpec("fault", "any"),
+    "admin.partition": OperationSpec("fault", "admin", ("sides", "ways")),
+    "admin.fault": OperationSpec("fault", "admin", ("sides", "ways", "kind", "at", "chance", "ms", "jitter_ms")),
+    "admin.heal": OperationSpec("fault", "admin"),
+    "admin.flush": OperationSpec("node", "admin"),
+    "admin.compact": OperationSpec("node", "admin"),
+    "admin.digests": OperationSpec("node", "admin"),
+    "admin.repair": OperationSpec("node", "admin", ("partition",)),
+    "admin.join": OperationSpec(
+        "membership",
+        "admin",
+        (
+            *("name", "client", "peer", "gossip", "dc", "rack", "weight", "voter"),
+            *("cluster", "leader_dc", "keyspaces", "features"),
+        ),
+    ),
+    "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "preview")),
+    "admin.weigh": OperationSpec("membership", "admin", ("name", "weight", "preview")),
+    # This operation also accepts the settings that belong to a feature.
+    "admin.keyspace": OperationSpec("membership", "admin", ("name", "mode", "r", "w", "availability", "conflicts")),
+}
+
+
+def in_scope(*scopes: Scope) -> tuple[str, ...]:
+    """Return the names of the operations that have one of ``scopes``, in the order of the table."""
+    return tuple(name for name, spec in OPERATIONS.items() if spec.scope in scopes)
+
+
+KIND_OF = {name: OPERATIONS[name].batch_of or name for name in in_scope("key", "batch", "range")}
+"""The kind of each operation that a mode serves. Modes, metrics and per-key ordering see only the kind."""
+KEY_KINDS = frozenset(in_scope("key"))
+WRITES = frozenset(kind for kind in KIND_OF.values() if OPERATIONS[kind].is_write)
+READS = frozenset(KIND_OF.values()) - WRITES
+BATCH_FOR = {spec.batch_of: name for name, spec in OPERATIONS.items() if spec.batch_of}
+"""The kinds that can be batched, each with the name of its batch operation."""
