@@ -224,10 +224,10 @@ class Group:
         if lead is None or not self.accepts_proposals(now) or not lead.is_nearly_caught_up(target):
             return False
         lead.transfer_deadline, lead.transfer_target = now + self._timing.election, target
-        self._send_timeout_now(lead, out)
+        self._send_timeout_now_message(lead, out)
         return True
 
-    def _send_timeout_now(self, lead: Leader, out: Output) -> None:
+    def _send_timeout_now_message(self, lead: Leader, out: Output) -> None:
         if lead.transfer_target is not None and lead.followers[lead.transfer_target].match >= self.log.last:
             self._send(out, lead.transfer_target, TimeoutNow(lead.term))
             lead.transfer_target = None
@@ -298,7 +298,7 @@ class Group:
             if follower.next <= self.log.last:
                 self._append_to(peer, out)
             if now < lead.transfer_deadline:
-                self._send_timeout_now(lead, out)
+                self._send_timeout_now_message(lead, out)
         else:
             follower.round = max(follower.round, message.round)
             if follower.match < self.log.last:
