@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Generic, Self, TypeVar, Unpack, cast
+from typing import Any, Generic, Self, TypeVar, Unpack, cast
 from weakref import ref
 
 from kvbus.client.api import requests
@@ -15,7 +15,7 @@ from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, Outcome, PutReply
 from kvbus.errors import ClientError
 
-R = TypeVar("R", PutReply, GetReply, int)
+R = TypeVar("R")
 
 
 class _Piped(Operation):
@@ -100,9 +100,7 @@ class Pipeline:
         Returns:
             A ticket for the key's values and their context. ``values`` is empty if the key does not exist.
         """
-        operation = requests.get(_Piped, self._terms, key, options)
-        self._operations.append(operation)
-        return Ticket(operation, self._replies)
+        return self._add(requests.get(_Piped, self._terms, key, options))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> Ticket[PutReply]:
         """Queue a deletion. See :meth:`Client.delete`.
@@ -147,9 +145,7 @@ class Pipeline:
         Returns:
             A ticket for the new number.
         """
-        operation = requests.incr(_Piped, self._terms, key, by, id, options)
-        self._operations.append(operation)
-        return Ticket(operation, self._replies)
+        return self._add(requests.incr(_Piped, self._terms, key, by, id, options))
 
     def __enter__(self) -> Self:
         return self
@@ -172,6 +168,6 @@ class Pipeline:
         if failures:
             replies.track(failures[0][0], self._unread)
 
-    def _add(self, operation: _Piped) -> Ticket[PutReply]:
+    def _add(self, operation: _Piped) -> Ticket[Any]:
         self._operations.append(operation)
         return Ticket(operation, self._replies)

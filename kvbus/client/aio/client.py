@@ -13,37 +13,52 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from random import getrandbits
+from random import getrandbits, random
 from time import monotonic
-from typing import Any, Self, cast
+from types import TracebackType
+from typing import Any, Self, TypeVar, Unpack, cast
 
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, PendingBatch, ReplyFuture
-from kvbus.client.aio.operations import ASYNC_CLIENT_NAME, AsyncOperations
 from kvbus.client.aio.watch import AsyncWatch, Run
-from kvbus.client.api.batch_errors import abort_if_unreachable
+from kvbus.client.api import procedures, requests
+from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
+from kvbus.client.api.modify import Merge
 from kvbus.client.api.modify_queues import KeyQueues
-from kvbus.client.api.options import default_params, to_bytes
-from kvbus.client.api.requests import Text
+from kvbus.client.api.options import (
+    CasOptions,
+    GetOptions,
+    IncrementOptions,
+    NodeOptions,
+    ReadOptions,
+    TouchOptions,
+    WriteOptions,
+    default_params,
+    to_bytes,
+)
+from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
+from kvbus.client.api.requests import Items, Text
+from kvbus.client.api.scan import AsyncEntries, Scan
 from kvbus.client.api.watch import Change, Source
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.state_machine import ClientMachine, Routing
-from kvbus.client.replies import Outcome
+from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ClientError
 
-_CHUNK = 8192
-"""The maximum number of operations of one batch that are in flight at a time."""
+ASYNC_CLIENT_NAME = "kvbus-python/asyncio"
+T = TypeVar("T")
 
 
-class AsyncClient(AsyncOperations):
+class AsyncClient:
     """An asyncio client for one cluster. It is bound to one event loop, either the standard loop or uvloop.
 
     Single-key operations start immediately and return a future. Operations that are issued in the same iteration of the
@@ -86,7 +101,8 @@ class AsyncClient(AsyncOperations):
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> None:
-        super().__init__(default_params(keyspace, deadline_ms))
+        self._terms = default_params(keyspace, deadline_ms)
+        self._caller = Caller(BatchOperation, self._terms, UnreadErrors(), monotonic, random)
         self._make_machine = partial(
             ClientMachine, parse_addresses(addresses), routing=routing, packing=packing, expected=expected
         )
@@ -134,6 +150,330 @@ class AsyncClient(AsyncOperations):
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.close()
+        if kind is None:
+            self._caller.unread.raise_error()
+
+    def put(
+        self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[PutReply]:
+        """Store ``value`` under ``key``.
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
+                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
+
+        Returns:
+            A future for the acknowledgement, whose ``ctx`` covers this write.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.put(FutureOperation, self._terms, key, value, ctx, options))
+
+    def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
+        """Read the value of ``key``.
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.GetOptions`.
+
+        Returns:
+            A future for the key's values and their context. ``values`` is empty if the key does not exist.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return self._start(requests.get(FutureOperation, self._terms, key, options))
+
+    def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
+        """Delete ``key``.
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
+                all versions.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
+
+        Returns:
+            A future for the acknowledgement, whose ``ctx`` covers this deletion.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.delete(FutureOperation, self._terms, key, ctx, options))
+
+    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
+        """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            value: The new value, or None to delete the key.
+            rev: The expected revision, from an earlier reply. 0 requires that the key does not exist.
+            **options: See :class:`~kvbus.client.api.options.CasOptions`.
+
+        Returns:
+            A future for the acknowledgement, whose ``rev`` is the new revision.
+
+        Raises:
+            Conflict: The key is at another revision, which ``details["rev"]`` contains.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.cas(FutureOperation, self._terms, key, value, rev, options))
+
+    def incr(
+        self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
+    ) -> ReplyFuture[int]:
+        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A missing key counts as 0.
+            by: The amount to add.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
+                increment is applied only once.
+            **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
+
+        Returns:
+            A future for the new number.
+
+        Raises:
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
+
+    async def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
+    ) -> list[GetReply | ClientError]:
+        """Read several keys in a batch. Each key succeeds or fails independently.
+
+        Args:
+            keys: The keys to read.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.GetOptions`.
+
+        Returns:
+            A reply or an error for each key, in the order of ``keys``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
+        """
+        return await self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
+
+    async def put_many(
+        self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> list[PutReply | ClientError]:
+        """Write several keys in a batch. Each key succeeds or fails independently.
+
+        Args:
+            items: A mapping from keys to values, or an iterable of ``(key, value)`` or ``(key, value, ctx)`` tuples.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
+
+        Returns:
+            A reply or an error for each item, in the order of ``items``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
+        """
+        return await self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
+
+    async def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> list[PutReply | ClientError]:
+        """Delete several keys in a batch. Each key succeeds or fails independently.
+
+        Args:
+            keys: The keys to delete.
+            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
+                list. None also returns them, but if you discard the list without reading it, the client warns and its
+                ``with`` block raises the first error on exit.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
+
+        Returns:
+            A reply or an error for each key, in the order of ``keys``.
+
+        Raises:
+            ClientError: An operation failed and ``raise_on_error`` is True.
+        """
+        return await self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
+
+    async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
+        """Read ``key``, call ``merge`` on its values and write the result with the context of the read.
+
+        In an AP keyspace, a concurrent write remains as a sibling, which the next call merges. In a CP keyspace, the
+        client repeats the read and calls ``merge`` again until no other write intervenes.
+
+        Calls on the same key through the same client run one at a time, in the order in which they were made. The wait
+        for earlier calls counts towards the deadline.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            merge: A function that receives the list of current values and returns the new value. The list is empty if
+                the key does not exist.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the value keeps its
+                remaining TTL.
+
+        Returns:
+            The acknowledgement of the write.
+
+        Raises:
+            Conflict: Competing writes or earlier calls on the key used up the deadline. Nothing was written.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return await self._perform(procedures.modify(self._caller, key, merge, options))
+
+    async def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
+        """Set the TTL of the value stored under ``key``.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            ttl_ms: The new TTL in milliseconds, counted from now.
+            **options: See :class:`~kvbus.client.api.options.TouchOptions`.
+
+        Returns:
+            True if the TTL was set, or False if the key has no value.
+
+        Raises:
+            Siblings: The key has several values.
+            ClientError: The operation failed, as in :meth:`modify`.
+        """
+        return await self._perform(procedures.touch(self._caller, key, ttl_ms, options))
+
+    def scan(
+        self,
+        prefix: Text = b"",
+        *,
+        with_values: bool = False,
+        with_ttl: bool = False,
+        page_keys: int | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> AsyncEntries:
+        """Iterate over the keys that start with ``prefix``, one partition after another.
+
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            with_values: Whether to return the values as well as the keys.
+            with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
+            page_keys: The number of keys to fetch per request, at most 1000.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each page.
+
+        Returns:
+            An asynchronous iterator over the entries. If its ``degraded`` is true after the last entry, keys may be
+                missing.
+
+        Raises:
+            ClientError: A page could not be fetched. The iterator raises this error.
+
+        Example::
+
+            async for key, values, degraded in client.scan(b"user:", with_values=True):
+                ...
+        """
+        scan = Scan(self._terms, prefix, with_values, page_keys, options, with_ttl)
+        return AsyncEntries(scan, self._pages(scan))
+
+    async def ping(self, **options: Unpack[NodeOptions]) -> None:
+        """Check that a node responds. The client chooses the node.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        await self._perform(procedures.ping(self._caller, options))
+
+    async def hello(self, **options: Unpack[NodeOptions]) -> Fields:
+        """Describe one node of the cluster.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The node's name, cluster, version, keyspaces and limits.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return await self._perform(procedures.hello(self._caller, ASYNC_CLIENT_NAME, options))
+
+    async def topology(self, **options: Unpack[NodeOptions]) -> Fields:
+        """Fetch one node's view of the topology.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The nodes of the cluster and the owners of each partition.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return await self._perform(procedures.topology(self._caller, options))
+
+    async def stats(self, **options: Unpack[NodeOptions]) -> Fields:
+        """Fetch one node's statistics.
+
+        Args:
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The node's counters and gauges by name.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return await self._perform(procedures.stats(self._caller, options))
+
+    async def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
+        """Send the administrative request ``admin.OPERATION`` to one node.
+
+        The request affects the node that receives it. To choose the node, open the client with only that address and
+        ``routing="direct"``.
+
+        Source: PROTOCOL.md, "Fault injection".
+
+        Args:
+            operation: The name of the operation, without the ``admin.`` prefix.
+            fields: The fields of the request.
+            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
+
+        Returns:
+            The fields of the node's reply.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return await self._perform(procedures.admin(self._caller, operation, fields, options))
+
     def watch(self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0) -> AsyncGenerator[Change, None]:
         """Yield the current values of the keys that start with ``prefix``, and then their changes, indefinitely.
 
@@ -172,6 +512,16 @@ class AsyncClient(AsyncOperations):
         )
         return watch.changes()
 
+    async def close(self) -> None:
+        """Close all connections. The client cannot be used afterwards."""
+        if self._closed:
+            return
+        self._closed = True
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        self._wiring.close()
+        self._loop = None
+
     @asynccontextmanager
     async def _connect_to(self, source: Source) -> AsyncGenerator[Run]:
         """Yield a function that runs operations on one node over a dedicated connection."""
@@ -185,21 +535,42 @@ class AsyncClient(AsyncOperations):
         ) as other:
             yield other._gather
 
-    async def close(self) -> None:
-        """Close all connections. The client cannot be used afterwards."""
-        if self._closed:
-            return
-        self._closed = True
-        if self._sweep_timer is not None:
-            self._sweep_timer.cancel()
-        self._wiring.close()
-        self._loop = None
+    async def _pages(self, scan: Scan) -> AsyncGenerator[ScanEntry, None]:
+        while not scan.finished:
+            for entry in scan.on_page(await self._start(scan.next_page(FutureOperation))):
+                yield entry
 
-    def _modify_queues(self) -> KeyQueues[asyncio.Future[None]]:
+    async def _perform(self, procedure: Procedure[T], result: object = None) -> T:
+        """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
+        while True:
+            try:
+                step = procedure.send(result)
+            except StopIteration as end:
+                return cast("T", end.value)
+            if isinstance(step, Turn):
+                return await self._perform_in_turn(procedure, step)
+            if isinstance(step, Pause):
+                await asyncio.sleep(step.seconds)
+                result = None
+            else:
+                result = await self._gather(cast("Sequence[BatchOperation]", step))
+
+    async def _perform_in_turn(self, procedure: Procedure[T], turn: Turn) -> T:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        return self._modifying
+        queues, granted = self._modifying, loop.create_future()
+        try:
+            waited: float | None = 0.0
+            if not queues.join(turn.place, granted):
+                begun = monotonic()
+                await asyncio.wait([granted], timeout=turn.max_wait_seconds)
+                waited = monotonic() - begun if granted.done() else None
+            return await self._perform(procedure, waited)
+        finally:
+            following = queues.leave(turn.place, granted)
+            if following is not None:
+                following.set_result(None)
 
     def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         loop = asyncio.get_running_loop()
@@ -218,12 +589,12 @@ class AsyncClient(AsyncOperations):
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        for start in range(0, len(operations), _CHUNK):
+        for start in range(0, len(operations), CHUNK):
             if self._closed:
                 for operation in operations[start:]:
                     operation.outcome = Unreachable("the client was closed before the request was sent")
                 break
-            chunk = operations[start : start + _CHUNK]
+            chunk = operations[start : start + CHUNK]
             future: asyncio.Future[None] = loop.create_future()
             gathering = PendingBatch(future, len(chunk))
             for operation in chunk:
@@ -232,7 +603,7 @@ class AsyncClient(AsyncOperations):
                     self._send(loop)
             self._schedule_flush(loop)
             await future
-            if not self._closed and abort_if_unreachable(operations, start, start + _CHUNK):
+            if not self._closed and abort_if_unreachable(operations, start, start + CHUNK):
                 break
         return [cast("Outcome", operation.outcome) for operation in operations]
 

@@ -12,6 +12,9 @@ from kvbus.client.failures import Unreachable
 from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError, RequestTimeout
 
+CHUNK = 8192
+"""The maximum number of operations of one batch that are in flight at a time."""
+
 
 class UnreadErrors:
     """Holds the first error in a result list that the caller discarded, until the client's ``with`` block exits."""

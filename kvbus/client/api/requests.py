@@ -1,4 +1,4 @@
-"""Validation of the caller's arguments and construction of operations, shared by both clients."""
+"""Validation of the caller's arguments and construction of operations, shared by the clients and pipelines."""
 
 from __future__ import annotations
 
@@ -98,6 +98,13 @@ def gets(
     """Return a get for each key, in order."""
     agreed = resolve_params(own, asked, GET_OPTIONS, "get_many") if asked else own
     return [get(make, agreed, key, {}) for key in keys]
+
+
+def deletes(
+    make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
+) -> list[Request]:
+    """Return a delete for each key, in order."""
+    return [delete(make, own, key, None, asked) for key in keys]
 
 
 def node_request(

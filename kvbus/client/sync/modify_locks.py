@@ -7,8 +7,8 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from threading import Lock, get_ident
 
-from kvbus.client.api.modify import Modification
 from kvbus.client.api.modify_queues import KeyQueues
+from kvbus.client.api.procedures import Turn
 
 
 class ModifyLocks:
@@ -25,15 +25,11 @@ class ModifyLocks:
         self._threads: set[int] = set()
 
     @contextmanager
-    def hold(self, change: Modification, clock: Callable[[], float]) -> Generator[None]:
-        """Acquire the key's lock and hold it for the duration of the block.
-
-        Raises:
-            Conflict: The wait for the lock timed out.
-        """
+    def hold(self, turn: Turn, clock: Callable[[], float]) -> Generator[float | None]:
+        """Hold the key's lock for the duration of the block. Yield the seconds waited, or None after a timeout."""
         thread = get_ident()
         if thread in self._threads:
-            yield
+            yield 0.0
             return
         mine = Lock()
         mine.acquire()
@@ -41,20 +37,20 @@ class ModifyLocks:
             # Register the thread first, so that a signal handler does not try to acquire the guard from here on.
             self._threads.add(thread)
             with self._guard:
-                has_turn = self._queues.join(change.place, mine)
-            if not has_turn:
+                has_turn = self._queues.join(turn.place, mine)
+            if has_turn:
+                yield 0.0
+            else:
                 begun = clock()
-                has_turn = mine.acquire(timeout=change.max_queue_seconds)
-                change.begin(has_turn, clock() - begun)
-            yield
+                yield clock() - begun if mine.acquire(timeout=turn.max_wait_seconds) else None
         finally:
             # If the process has forked in the meantime, the guard may be held by a thread that the child does not have.
             if os.getpid() == self._process:
-                self._leave(change, mine)
+                self._leave(turn, mine)
             self._threads.discard(thread)
 
-    def _leave(self, change: Modification, mine: Lock) -> None:
+    def _leave(self, turn: Turn, mine: Lock) -> None:
         with self._guard:
-            following = self._queues.leave(change.place, mine)
+            following = self._queues.leave(turn.place, mine)
         if following is not None:
             following.release()

@@ -6,14 +6,13 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from types import TracebackType
-from typing import Self, Unpack, cast
+from typing import Self, TypeVar, Unpack, cast
 
-from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import UnreadErrors, abort_if_unreachable
-from kvbus.client.api.modify import Absent, Merge, Modification, checked_ttl, keep_value
+from kvbus.client.api import procedures, requests
+from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
+from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
-    NO_OPTIONS,
     CasOptions,
     GetOptions,
     IncrementOptions,
@@ -23,17 +22,16 @@ from kvbus.client.api.options import (
     TouchOptions,
     WriteOptions,
 )
+from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import Items, Text
 from kvbus.client.api.scan import Entries, Scan
-from kvbus.client.machine.handshake import PROTOCOL_VERSION
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
 CLIENT_NAME = "kvbus-python/blocking"
-_CHUNK = 8192
-"""The maximum number of operations of one batch that are in flight at a time."""
+T = TypeVar("T")
 
 
 class BlockingOperations(ABC):
@@ -51,8 +49,8 @@ class BlockingOperations(ABC):
         random: Callable[[], float],
     ) -> None:
         self._terms = own
-        self._clock, self._pause, self._random = clock, pause, random
-        self._unread = UnreadErrors()
+        self._caller = Caller(Operation, own, UnreadErrors(), clock, random)
+        self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modifying = {os.getpid(): ModifyLocks()}
 
@@ -68,7 +66,7 @@ class BlockingOperations(ABC):
     ) -> None:
         self.close()
         if kind is None:
-            self._unread.raise_error()
+            self._caller.unread.raise_error()
 
     @abstractmethod
     def _run(self, operations: Sequence[Operation]) -> None:
@@ -143,8 +141,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        operation = requests.cas(Operation, self._terms, key, value, rev, options)
-        return cast("PutReply", self._one(operation))
+        return cast("PutReply", self._one(requests.cas(Operation, self._terms, key, value, rev, options)))
 
     def incr(self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]) -> int:
         """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces only).
@@ -183,8 +180,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = requests.gets(Operation, self._terms, keys, options)
-        return cast("list[GetReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
+        return self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
     def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
@@ -204,8 +200,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = requests.puts(Operation, self._terms, items, options)
-        return cast("list[PutReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
+        return self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
     def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
@@ -225,8 +220,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
-        operations = [requests.delete(Operation, self._terms, key, None, options) for key in keys]
-        return cast("list[PutReply | ClientError]", self._unread.settle(self._many(operations), raise_on_error))
+        return self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
 
     def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
         """Read ``key``, call ``merge`` on its values and write the result with the context of the read.
@@ -256,16 +250,7 @@ class BlockingOperations(ABC):
 
             client.modify(b"cart", lambda found: b",".join(sorted({*found, b"pear"})))
         """
-        change = Modification(self._terms, key, merge, options, self._random)
-        process = os.getpid()
-        threads = self._modifying.get(process) or self._modifying.setdefault(process, ModifyLocks())
-        with threads.hold(change, self._clock):
-            while change.reply is None:
-                if change.pause:
-                    self._pause(change.pause)
-                (outcome,) = self._many([change.request(Operation, self._clock())])
-                change.on_outcome(outcome, self._clock())
-        return change.reply
+        return self._perform(procedures.modify(self._caller, key, merge, options))
 
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``.
@@ -282,11 +267,7 @@ class BlockingOperations(ABC):
             Siblings: The key has several values.
             ClientError: The operation failed, as in :meth:`modify`.
         """
-        try:
-            self.modify(key, keep_value, ttl_ms=checked_ttl(ttl_ms), **options)
-        except Absent:
-            return False
-        return True
+        return self._perform(procedures.touch(self._caller, key, ttl_ms, options))
 
     def scan(
         self,
@@ -338,7 +319,7 @@ class BlockingOperations(ABC):
                 read = batch.get(b"b")
             written.result().ctx, read.result().values
         """
-        return Pipeline(self._terms, self._many, raise_on_error, self._unread)
+        return Pipeline(self._terms, self._many, raise_on_error, self._caller.unread)
 
     def ping(self, **options: Unpack[NodeOptions]) -> None:
         """Check that a node responds. The client chooses the node.
@@ -349,7 +330,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        self._node_request("ping", NO_OPTIONS, options)
+        self._perform(procedures.ping(self._caller, options))
 
     def hello(self, **options: Unpack[NodeOptions]) -> Fields:
         """Describe one node of the cluster.
@@ -363,7 +344,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._node_request("hello", (("client", CLIENT_NAME), ("v", PROTOCOL_VERSION)), options)
+        return self._perform(procedures.hello(self._caller, CLIENT_NAME, options))
 
     def topology(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's view of the topology.
@@ -377,7 +358,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._node_request("topology", NO_OPTIONS, options)
+        return self._perform(procedures.topology(self._caller, options))
 
     def stats(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's statistics.
@@ -391,7 +372,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return cast("Fields", self._node_request("stats", NO_OPTIONS, options).get("stats", {}))
+        return self._perform(procedures.stats(self._caller, options))
 
     def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
         """Send the administrative request ``admin.OPERATION`` to one node.
@@ -412,14 +393,30 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return self._node_request(f"admin.{operation}", tuple((fields or {}).items()), options)
+        return self._perform(procedures.admin(self._caller, operation, fields, options))
 
     def _pages(self, scan: Scan) -> Generator[ScanEntry]:
         while not scan.finished:
             yield from scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
 
-    def _node_request(self, kind: str, fields: tuple[tuple[str, object], ...], options: NodeOptions) -> Fields:
-        return cast("Fields", self._one(requests.node_request(Operation, self._terms, kind, fields, options)))
+    def _perform(self, procedure: Procedure[T], result: object = None) -> T:
+        """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
+        while True:
+            try:
+                step = procedure.send(result)
+            except StopIteration as end:
+                return cast("T", end.value)
+            except RuntimeError as error:
+                # A generator converts the StopIteration of a merge function, but the caller expects the original.
+                if isinstance(error.__cause__, StopIteration) and error.args == ("generator raised StopIteration",):
+                    raise error.__cause__ from None
+                raise
+            if isinstance(step, Turn):
+                process = os.getpid()
+                locks = self._modifying.get(process) or self._modifying.setdefault(process, ModifyLocks())
+                with locks.hold(step, self._caller.clock) as waited:
+                    return self._perform(procedure, waited)
+            result = self._pause(step.seconds) if isinstance(step, Pause) else self._many(step)
 
     def _one(self, operation: Operation) -> Outcome:
         self._run([operation])
@@ -429,8 +426,8 @@ class BlockingOperations(ABC):
         return cast("Outcome", outcome)
 
     def _many(self, operations: Sequence[Operation]) -> list[Outcome]:
-        for start in range(0, len(operations), _CHUNK):
-            self._run(operations[start : start + _CHUNK])
-            if abort_if_unreachable(operations, start, start + _CHUNK):
+        for start in range(0, len(operations), CHUNK):
+            self._run(operations[start : start + CHUNK])
+            if abort_if_unreachable(operations, start, start + CHUNK):
                 break
         return [cast("Outcome", operation.outcome) for operation in operations]

@@ -1,0 +1,127 @@
+"""Procedures: the client calls that need more than one request, or that convert the reply.
+
+A procedure is a generator that performs no I/O. It yields steps, and the blocking or the asyncio client carries them
+out and sends back their results:
+
+- A list of operations. The client runs them together and sends back their outcomes, in order.
+- A :class:`Pause`. The client sleeps and sends back None.
+- A :class:`Turn`. The client waits for the key and sends back the seconds that it waited, or None after a timeout.
+
+The return value of the generator is the result of the call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Sequence
+from typing import Any, NamedTuple, TypeVar, cast
+
+from kvbus.client.api import requests
+from kvbus.client.api.batch_errors import UnreadErrors
+from kvbus.client.api.modify import Absent, Merge, Modification, checked_ttl, keep_value
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams
+from kvbus.client.api.requests import CallerOptions, Items, OperationFactory, Text
+from kvbus.client.machine.handshake import PROTOCOL_VERSION
+from kvbus.client.replies import Fields, GetReply, PutReply
+from kvbus.errors import ClientError
+
+T = TypeVar("T")
+
+
+class Pause(NamedTuple):
+    """A step that sleeps."""
+
+    seconds: float
+
+
+class Turn(NamedTuple):
+    """A step that waits for the client's earlier turns on ``place``, which is a keyspace and a key.
+
+    The procedure keeps its turn until it ends. It may take only one turn.
+    """
+
+    place: tuple[str, bytes]
+    max_wait_seconds: float
+
+
+Procedure = Generator[Sequence[Operation] | Pause | Turn, Any, T]
+
+
+class Caller(NamedTuple):
+    """The parts of a client that a procedure uses. ``random`` returns numbers from 0 to 1."""
+
+    make: OperationFactory[Operation]
+    defaults: RequestParams
+    unread: UnreadErrors
+    clock: Callable[[], float]
+    random: Callable[[], float]
+
+
+def get_many(
+    caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
+) -> Procedure[list[GetReply | ClientError]]:
+    return _batch(caller, requests.gets(caller.make, caller.defaults, keys, options), raise_on_error)
+
+
+def put_many(
+    caller: Caller, items: Items, raise_on_error: bool | None, options: CallerOptions
+) -> Procedure[list[PutReply | ClientError]]:
+    return _batch(caller, requests.puts(caller.make, caller.defaults, items, options), raise_on_error)
+
+
+def delete_many(
+    caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
+) -> Procedure[list[PutReply | ClientError]]:
+    return _batch(caller, requests.deletes(caller.make, caller.defaults, keys, options), raise_on_error)
+
+
+def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:
+    change = Modification(caller.defaults, key, merge, options, caller.random)
+    waited: float | None = yield Turn(change.place, change.max_queue_seconds)
+    change.begin(waited is not None, waited or 0.0)
+    while change.reply is None:
+        if change.pause:
+            yield Pause(change.pause)
+        (outcome,) = yield [change.request(caller.make, caller.clock())]
+        change.on_outcome(outcome, caller.clock())
+    return change.reply
+
+
+def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
+    try:
+        yield from modify(caller, key, keep_value, {**options, "ttl_ms": checked_ttl(ttl_ms)})
+    except Absent:
+        return False
+    return True
+
+
+def ping(caller: Caller, options: CallerOptions) -> Procedure[None]:
+    yield from _node_request(caller, "ping", NO_OPTIONS, options)
+
+
+def hello(caller: Caller, client_name: str, options: CallerOptions) -> Procedure[Fields]:
+    return _node_request(caller, "hello", (("client", client_name), ("v", PROTOCOL_VERSION)), options)
+
+
+def topology(caller: Caller, options: CallerOptions) -> Procedure[Fields]:
+    return _node_request(caller, "topology", NO_OPTIONS, options)
+
+
+def stats(caller: Caller, options: CallerOptions) -> Procedure[Fields]:
+    reply = yield from _node_request(caller, "stats", NO_OPTIONS, options)
+    return cast("Fields", reply.get("stats", {}))
+
+
+def admin(caller: Caller, operation: str, fields: Fields | None, options: CallerOptions) -> Procedure[Fields]:
+    return _node_request(caller, f"admin.{operation}", tuple((fields or {}).items()), options)
+
+
+def _batch(caller: Caller, operations: Sequence[Operation], raise_on_error: bool | None) -> Procedure[list[Any]]:
+    return caller.unread.settle((yield operations), raise_on_error)
+
+
+def _node_request(caller: Caller, kind: str, fields: Options, options: CallerOptions) -> Procedure[Fields]:
+    (outcome,) = yield [requests.node_request(caller.make, caller.defaults, kind, fields, options)]
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return cast("Fields", outcome)

@@ -1,0 +1,32 @@
+"""The blocking client, the asyncio client and the pipeline offer the same operations with the same behaviour."""
+
+from __future__ import annotations
+
+from inspect import signature
+
+import pytest
+
+from kvbus import AsyncClient, Client
+from kvbus.client.pipeline import Pipeline
+from kvbus.core.operations import KEY_KINDS
+from tests.fake_node import FakeNode, FakeStore
+
+
+def parameters(owner: type) -> dict[str, object]:
+    names = [name for name in dir(owner) if not name.startswith("_")]
+    return {name: list(signature(getattr(owner, name)).parameters.values()) for name in names}
+
+
+def test_clients_and_pipeline_have_the_same_signatures() -> None:
+    blocking, asynchronous, pipelined = parameters(Client), parameters(AsyncClient), parameters(Pipeline)
+    del blocking["pipeline"], blocking["from_url"], asynchronous["from_url"]
+    assert asynchronous == blocking
+    assert pipelined == {name: blocking[name] for name in KEY_KINDS}
+
+
+def test_stop_iteration_from_a_merge_function_reaches_the_caller() -> None:
+    with FakeNode(FakeStore()) as node, Client(node.address) as client:
+        with pytest.raises(StopIteration):
+            client.modify("k", lambda found: next(iter(found)))
+        client.modify("k", lambda _: b"v")
+        assert client.get("k").value == b"v"
