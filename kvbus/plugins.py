@@ -12,11 +12,14 @@ No other module in ``kvbus`` refers to a plug-in by name.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
+from functools import cache
 from importlib import import_module
 from importlib.metadata import entry_points
 from typing import cast
 
+from kvbus.core.capabilities import BUILT_IN, Capabilities, default_capabilities, match_mode
 from kvbus.errors import ConfigError
 from kvbus.ports.engine import OpenEngine
 from kvbus.ports.engine_tools import EngineTools
@@ -34,6 +37,42 @@ def mode_plugin(name: str) -> ModePlugin:
         ConfigError: No such mode is installed. The message lists the installed modes.
     """
     return cast("ModePlugin", _find("kvbus.modes", _MODES, name, "mode"))
+
+
+def mode_name(given: str) -> str:
+    """Return the name of the installed mode that equals ``given`` in any letter case, or else ``given`` itself."""
+    if given.lower() in _MODES:
+        return given.lower()
+    return match_mode(given, sorted(entry_points(group="kvbus.modes").names))
+
+
+def capabilities_of(plugin: ModePlugin) -> Capabilities:
+    """Return the capabilities that ``plugin`` declares, or the defaults."""
+    declared = getattr(plugin, "capabilities", None)
+    # A plug-in that predates capabilities may use the attribute for another purpose.
+    return declared if isinstance(declared, Capabilities) else default_capabilities(plugin.name)
+
+
+def mode_capabilities(name: str) -> Capabilities:
+    """Return the capabilities of the mode called ``name``.
+
+    Raises:
+        ConfigError: No such mode is installed.
+    """
+    return BUILT_IN[name] if name in BUILT_IN else capabilities_of(mode_plugin(name))
+
+
+@cache
+def installed_modes() -> Mapping[str, Capabilities]:
+    """Return the capabilities of every mode that can be loaded, by name. The result is computed once per process."""
+    found = dict(BUILT_IN)
+    for name in sorted(entry_points(group="kvbus.modes").names - found.keys()):
+        try:
+            found[name] = mode_capabilities(name)
+        except Exception as error:
+            # A broken plug-in must not stop a node that does not use it.
+            logging.getLogger(__name__).warning("mode %s cannot be loaded; reinstall it: %r", name, error)
+    return found
 
 
 def token_clock(mode: str, token: bytes) -> dict[int, int]:

@@ -10,21 +10,19 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
 
-from kvbus.config.node_config import NOT_IN_CP, Listen, NodeConfig, replication_factor
+from kvbus.config.node_config import Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
 from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.table import load_bounds
 from kvbus.core.topology import Member
 from kvbus.errors import ConfigError
-from kvbus.plugins import engine_plugin, mode_plugin
+from kvbus.plugins import engine_plugin, mode_capabilities
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
 
 __all__ = ["Listen", "NodeConfig", "load_config", "replication_factor"]
 
-# The built-in modes, whose plug-ins need not be loaded to verify that they exist.
-_BUILT_IN_MODES = ("ap", "cp")
 # The default R and W of a keyspace.
 _DEFAULT_QUORUM = 2
 _ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
@@ -212,8 +210,7 @@ class _Checker:
         keyspaces: dict[str, Keyspace] = {}
         numbers: dict[int, str] = {}
         for name, section in self._settings.keyspaces.items():
-            self._check_mode(name, section.mode)
-            self._check_mode_settings(name, section)
+            self._check_mode(name, section, keyspaces)
             for key, size in (("r", section.r), ("w", section.w)):
                 if isinstance(size, int) and size > asked:
                     problem = f"a quorum of {size} exceeds N = {asked}; use 1 to {asked}, or raise [cluster] replicas"
@@ -233,12 +230,6 @@ class _Checker:
             )
         return keyspaces
 
-    def _check_mode_settings(self, name: str, section: KeyspaceSection) -> None:
-        for key in NOT_IN_CP:
-            if section.mode == "cp" and key in section.model_fields_set:
-                problem = "mode cp always uses a majority quorum and has no siblings; remove this setting"
-                raise self._origin.error(("keyspaces", name, key), problem)
-
     def _engine(self) -> str:
         name = self._settings.storage.engine
         try:
@@ -247,12 +238,18 @@ class _Checker:
             raise self._origin.error(("storage", "engine"), str(error)) from None
         return name
 
-    def _check_mode(self, name: str, mode: str) -> None:
-        if mode not in _BUILT_IN_MODES:
-            try:
-                mode_plugin(mode)
-            except ConfigError as error:
-                raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
+    def _check_mode(self, name: str, section: KeyspaceSection, earlier: Mapping[str, Keyspace]) -> None:
+        try:
+            capabilities = mode_capabilities(section.mode)
+        except ConfigError as error:
+            raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
+        if rejected := capabilities.rejected_settings(section.model_fields_set):
+            problem = f"{capabilities.describe_settings(section.mode)}; remove this setting"
+            raise self._origin.error(("keyspaces", name, rejected[0]), problem)
+        for other in earlier.values() if capabilities.uses_raft_groups else ():
+            if other.mode != section.mode and mode_capabilities(other.mode).uses_raft_groups:
+                problem = f"a cluster can have only one mode with Raft groups; use mode {other.mode}"
+                raise self._origin.error(("keyspaces", name, "mode"), problem)
 
     def _address(self, location: Location, address: str) -> tuple[str, int]:
         """Return the host and port. Every address except the HTTP address must start with ``tcp://``."""

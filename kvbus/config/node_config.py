@@ -12,11 +12,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
+from kvbus.plugins import mode_capabilities
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
-
-NOT_IN_CP = ("r", "w", "availability", "conflicts")
-"""The keyspace settings that do not apply to mode cp."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -138,7 +136,7 @@ class NodeConfig:
             "keyspaces": {
                 name: {
                     "mode": space.mode,
-                    **({key: getattr(space, key) for key in NOT_IN_CP} if space.mode != "cp" else {}),
+                    **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
                 }
                 for name, space in self.keyspaces.items()
             },

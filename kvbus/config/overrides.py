@@ -11,10 +11,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from kvbus.config.node_config import NOT_IN_CP, NodeConfig
+from kvbus.config.node_config import NodeConfig
 from kvbus.config.schema import ClusterSection
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
+from kvbus.plugins import mode_capabilities
 
 _FIXED = "it cannot be changed; restore it, or copy the data into a new cluster with kvbus dump and kvbus load"
 _ADDRESSES = ("client", "peer", "gossip")
@@ -90,7 +91,7 @@ def _member_advice(member: Member, config: NodeConfig) -> dict[str, str]:
 def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
     for name, keyspace in config.keyspaces.items():
-        for key in NOT_IN_CP if keyspace.mode != "cp" else ():
+        for key in mode_capabilities(keyspace.mode).settings:
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
             advice = f"run kvbus keyspace set {name} --{key} {value}"
             yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice)

@@ -19,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, ByteSize, ConfigDict, Discrimina
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
+from kvbus.plugins import mode_name
 from kvbus.system.text_files import decoded
 
 ENVIRONMENT_PREFIX = "KVBUS_"
@@ -98,7 +99,7 @@ class ClusterSection(Section):
 class KeyspaceSection(Section):
     """``[keyspaces.NAME]``: a keyspace's mode, quorum sizes (2 and 2 by default) and conflict resolution."""
 
-    mode: Name = "ap"
+    mode: Annotated[Name, AfterValidator(mode_name)] = "ap"
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
 from kvbus.core.membership.addresses import is_wildcard
+from kvbus.plugins import mode_capabilities
 
 _PURPOSES = ("client", "peer", "gossip")
 
@@ -87,7 +88,9 @@ def _empty_data_centres(config: NodeConfig) -> list[str]:
 
 def _critical_data_centres(config: NodeConfig) -> list[str]:
     """Warn about data centres whose loss would leave CP keyspaces without a majority."""
-    named = sorted(name for name, keyspace in config.keyspaces.items() if keyspace.mode == "cp")
+    named = sorted(
+        name for name, keyspace in config.keyspaces.items() if mode_capabilities(keyspace.mode).uses_raft_groups
+    )
     if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:
         return []
     votes = Counter(config.replicas) + Counter(member.dc for member in config.members if member.witness)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
+from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -14,7 +15,9 @@ _DIGEST_BYTES = 8
 _AFTER_ALL_KEYS = b"\xff" * 2048
 
 
-def replica_digests(engine: Engine, topology: Topology, node: NodeIndex, keyspace: Keyspace) -> dict[int, str]:
+def replica_digests(
+    engine: Engine, topology: Topology, node: NodeIndex, keyspace: Keyspace, capabilities: Capabilities
+) -> dict[int, str]:
     """Read every partition of ``keyspace`` that ``node`` owns, and return the hexadecimal digest of each.
 
     Raises:
@@ -22,7 +25,7 @@ def replica_digests(engine: Engine, topology: Topology, node: NodeIndex, keyspac
     """
     return {
         partition: _digest(engine, keyspace.engine_head(partition))
-        for partition, owners in enumerate(topology.owners_in(keyspace))
+        for partition, owners in enumerate(topology.owners_in(keyspace, capabilities))
         if node in owners
     }
 

@@ -7,9 +7,10 @@ requests about the node itself. It reads no clock and owns no socket.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
+from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.digests import replica_digests
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
@@ -60,6 +61,7 @@ class ModeTable:
         modes: The state machine of each mode, by name.
         frame_modes: The name of the mode that handles each kind of peer frame.
         operations: The requests that each mode serves, by the mode's name.
+        capabilities: The capabilities of each installed mode, by name.
         open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
             jobs if the mode was not running yet.
     """
@@ -67,6 +69,7 @@ class ModeTable:
     modes: Mapping[str, Mode]
     frame_modes: Mapping[int, str]
     operations: Mapping[str, Mapping[str, frozenset[str]]]
+    capabilities: Mapping[str, Capabilities] = field(default_factory=lambda: BUILT_IN)
     open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None
 
 
@@ -105,6 +108,7 @@ class Node:
         self.keyspaces = context.keyspaces
         self.modes = mode_table.modes
         self.operations = mode_table.operations
+        self.capabilities = mode_table.capabilities
         self.links = context.links
         self.gossip = protocols.gossip
         self.engine = context.engine
@@ -388,8 +392,9 @@ class Node:
     def _raft_groups(self) -> dict[str, int]:
         """Return the number of Raft groups of each CP keyspace, if several partitions share a group."""
         groups = self.topology.raft_groups
-        is_shared = groups < self.topology.partitions
-        return {name: groups for name, keyspace in self.keyspaces.items() if keyspace.mode == "cp" and is_shared}
+        if groups >= self.topology.partitions:
+            return {}
+        return {name: groups for name, each in self.keyspaces.items() if self.capabilities[each.mode].uses_raft_groups}
 
     def _schedule_repair(self, partition: object, tick: Tick) -> int:
         """Schedule anti-entropy for one partition, or for all if it is None, and return a bit mask of its nodes."""
@@ -421,7 +426,9 @@ class Node:
         if not self._serves_digests:
             raise Unsupported("reading all replicas is only allowed in test clusters; set [faults] enabled = true")
         try:
-            found = replica_digests(self.engine, self.topology, self.identity.me, keyspace)
+            found = replica_digests(
+                self.engine, self.topology, self.identity.me, keyspace, self.capabilities[keyspace.mode]
+            )
         except CorruptionError as error:
             raise Corrupt(str(error)) from error
         return {str(partition): digest for partition, digest in found.items()}
@@ -448,6 +455,7 @@ class Node:
                 }
                 for keyspace in keyspaces
             },
+            "modes": {mode: self.capabilities[mode].as_map() for mode in self.modes},
             "limits": {
                 "key_bytes": limits.key_bytes,
                 "value_bytes": limits.value_bytes,

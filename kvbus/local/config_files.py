@@ -226,7 +226,7 @@ def _merged_keyspaces(base: Mapping[str, object], added: Mapping[str, object]) -
     merged = dict(added)
     for name, settings in added.items():
         mine = _table(base, name)
-        mode = mine.get("mode", _MODE)
-        if isinstance(settings, Mapping) and _table(added, name).get("mode", mode) == mode:
+        mode = str(mine.get("mode", _MODE)).lower()
+        if isinstance(settings, Mapping) and str(_table(added, name).get("mode", mode)).lower() == mode:
             merged[name] = {**mine, **settings}
     return merged

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -13,7 +13,7 @@ from kvbus.core.jobs import Job
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import FEATURES
+from kvbus.core.membership.features import FEATURES, mode_features
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
 from kvbus.core.metrics import Metrics
@@ -28,7 +28,7 @@ from kvbus.core.watch.handler import Watches
 from kvbus.errors import CorruptionError
 from kvbus.node.identity import NodeIdentity
 from kvbus.node.served_modes import ServedModes
-from kvbus.plugins import mode_plugin
+from kvbus.plugins import installed_modes, mode_plugin
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import Intake
@@ -132,7 +132,7 @@ def _context(
     )
 
 
-def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity) -> Hello:
+def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes: Iterable[str]) -> Hello:
     return Hello(
         version=PEER_PROTOCOL_VERSION,
         cluster=config.cluster,
@@ -143,7 +143,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity) -> He
         agreement=config.agreement(),
         copy_of=identity.copy_of,
         former_ids=identity.former_ids,
-        features=tuple(FEATURES),
+        features=(*FEATURES, *mode_features(modes)),
     )
 
 
@@ -168,10 +168,13 @@ def _watches(context: ModeContext, served: ServedModes) -> Watches:
         engine=context.engine,
         changes=context.changes,
         leaders=served.leaders,
+        capabilities=served.capabilities,
     )
 
 
-def _change_requests(config: NodeConfig, context: ModeContext, gate: FeatureGate) -> ChangeRequests:
+def _change_requests(
+    config: NodeConfig, context: ModeContext, gate: FeatureGate, served: ServedModes
+) -> ChangeRequests:
     configured = config.configured or config.keyspaces
     return ChangeRequests(
         context.keyspaces,
@@ -180,6 +183,8 @@ def _change_requests(config: NodeConfig, context: ModeContext, gate: FeatureGate
         cluster=config.cluster,
         leader_dc=config.leader_dc,
         configured=configured,
+        installed=served.capabilities,
+        frame_conflict=served.frame_conflict,
     )
 
 
@@ -220,8 +225,8 @@ def assemble(
     me, links = context.me, context.links
     readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
     context = replace(context, has_current_topology=readiness.has_current_topology)
-    served = ServedModes(context, keyspaces, find_mode, readiness)
-    hello = _hello(config, topology, identity)
+    served = ServedModes(context, keyspaces, find_mode, readiness, installed_modes())
+    hello = _hello(config, topology, identity, served.capabilities)
     handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
         topology=topology,
     )  # fmt: skip
@@ -233,7 +238,7 @@ def assemble(
         paxos=Paxos(me, kept or PaxosState(document=topology.state, voter=""), save, rng),
         rng=rng,
         modes=served.modes,
-        change_requests=_change_requests(config, context, gate),
+        change_requests=_change_requests(config, context, gate, served),
         has_joined=bool(config.join),
     )
     node = Node(
@@ -247,7 +252,11 @@ def assemble(
         ),
         context=context,
         mode_table=ModeTable(
-            modes=served.modes, frame_modes=served.frame_modes, operations=served.operations, open_keyspace=served.open
+            modes=served.modes,
+            frame_modes=served.frame_modes,
+            operations=served.operations,
+            capabilities=served.capabilities,
+            open_keyspace=served.open,
         ),
         protocols=ClusterProtocols(
             gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
+from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.readiness import Readiness
+from kvbus.plugins import capabilities_of
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import ServedKeyspace
 
@@ -17,6 +19,7 @@ class ServedModes:
     Attributes:
         modes: The mode instances, by mode name.
         operations: The operations that each mode supports, by mode name.
+        capabilities: The capabilities of every installed mode, including those that no keyspace uses yet.
         served: The request parser's view of each keyspace, by keyspace name.
         frame_modes: The name of the mode that handles each peer frame kind.
     """
@@ -27,6 +30,7 @@ class ServedModes:
         keyspaces: dict[str, Keyspace],
         find_mode: Callable[[str], ModePlugin],
         readiness: Readiness,
+        installed: Mapping[str, Capabilities],
     ) -> None:
         """Create the modes of ``keyspaces``, which must be the same mapping as in ``context``.
 
@@ -37,12 +41,13 @@ class ServedModes:
         self._find_mode = find_mode
         self._readiness = readiness
         self.keyspaces = keyspaces
+        self.capabilities = dict(installed)
         self.modes: dict[str, Mode] = {}
         self.frame_modes: dict[int, str] = {}
         self.operations: dict[str, Mapping[str, frozenset[str]]] = {}
         self.served: dict[str, ServedKeyspace] = {}
-        for plugin in {each.mode: find_mode(each.mode) for each in keyspaces.values()}.values():
-            self._create(plugin)
+        for name, plugin in {each.mode: find_mode(each.mode) for each in keyspaces.values()}.items():
+            self._create(name, plugin)
         for keyspace in keyspaces.values():
             self._serve(keyspace)
 
@@ -51,21 +56,29 @@ class ServedModes:
         self.keyspaces[keyspace.name] = keyspace
         is_new = keyspace.mode not in self.modes
         if is_new:
-            self._create(self._find_mode(keyspace.mode))
-        else:
+            self._create(keyspace.mode, self._find_mode(keyspace.mode))
+        elif self.capabilities[keyspace.mode].opens_keyspaces:
             self.modes[keyspace.mode].open(keyspace)
         self._serve(keyspace)
-        return self.modes[keyspace.mode].jobs() if is_new else {}
+        mode = self.modes[keyspace.mode]
+        # A mode that does not inherit from the port may have no such method.
+        return mode.jobs() if is_new and hasattr(mode, "jobs") else {}
 
     def leaders(self, keyspace: Keyspace) -> Collection[int] | None:
         """Return the partitions whose leader this node knows, or None if the keyspace's mode has no leaders."""
-        return self.modes[keyspace.mode].leaders() if keyspace.mode == "cp" else None
+        return self.modes[keyspace.mode].leaders() if self.capabilities[keyspace.mode].uses_raft_groups else None
 
-    def _create(self, plugin: ModePlugin) -> None:
+    def frame_conflict(self, mode: str) -> str | None:
+        """Return a running mode that uses one of the peer frame kinds of ``mode``, if there is one."""
+        users = [self.frame_modes.get(kind, mode) for kind in self._find_mode(mode).frame_kinds]
+        return next((user for user in users if user != mode), None)
+
+    def _create(self, name: str, plugin: ModePlugin) -> None:
+        self.capabilities[name] = capabilities_of(plugin)
         # A rebuild may have begun or ended since the node started.
-        self.modes[plugin.name] = plugin.create(replace(self._context, is_filling=self._readiness.is_rebuilding))
-        self.operations[plugin.name] = plugin.operations
-        self.frame_modes |= dict.fromkeys(plugin.frame_kinds, plugin.name)
+        self.modes[name] = plugin.create(replace(self._context, is_filling=self._readiness.is_rebuilding))
+        self.operations[name] = plugin.operations
+        self.frame_modes |= dict.fromkeys(plugin.frame_kinds, name)
 
     def _serve(self, keyspace: Keyspace) -> None:
         mode = self.modes[keyspace.mode]

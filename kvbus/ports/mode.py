@@ -132,6 +132,8 @@ class Mode(Protocol):
     def open(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one.
 
+        The node calls this method only if the plug-in declares the capability ``opens_keyspaces``.
+
         Args:
             keyspace: The keyspace, which is already in the context's ``keyspaces``.
 
@@ -146,7 +148,7 @@ class Mode(Protocol):
         return {}
 
     def replica_states(self) -> Mapping[int, ReplicaState]:
-        """Return this node's voting Raft replicas by group. Only the mode ``cp`` is asked."""
+        """Return this node's voting Raft replicas by group. A mode without Raft groups has none."""
         return {}
 
     @property
@@ -183,7 +185,10 @@ class Mode(Protocol):
 
 
 class ModePlugin(Protocol):
-    """The object that a mode's package exports as ``MODE``."""
+    """The object that a mode's package exports as ``MODE``.
+
+    It may also have the attribute ``capabilities``, which holds a :class:`kvbus.core.capabilities.Capabilities`.
+    """
 
     @property
     def name(self) -> str:

@@ -12,9 +12,10 @@ from uuid import uuid4
 import zmq
 
 from kvbus.config.loader import NodeConfig
-from kvbus.core.membership.features import FEATURES
+from kvbus.core.membership.features import FEATURES, mode_features
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.errors import ClientError, ConfigError, error_from_map
+from kvbus.plugins import installed_modes
 from kvbus.runtime.transport.authentication import Keys
 from kvbus.runtime.transport.sockets import Log, SocketSettings, open_context, open_socket
 from kvbus.wire.cbor import CborError, decode_map, dumps
@@ -44,7 +45,7 @@ def join_cluster(
         "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
         "cluster": config.cluster, "leader_dc": config.leader_dc,
         "keyspaces": {name: each.mode for name, each in config.keyspaces.items()},
-        "features": list(FEATURES),
+        "features": [*FEATURES, *mode_features(installed_modes())],
     }  # fmt: skip
     told = dict[str, float]()
     keys = Keys(Path(config.keys)) if config.keys else None

@@ -23,7 +23,7 @@ from kvbus.core.topology.document import decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.data_directory import Join, topology_of
-from kvbus.plugins import mode_plugin
+from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits, ModePlugin
 from kvbus.sim.client import ClientShell, SimClient
@@ -423,7 +423,8 @@ class World:
             keyspace: The keyspace of the key.
             key: The key to look up.
         """
-        owners = self.topology.owners_in(self._keyspaces[keyspace])
+        settings = self._keyspaces[keyspace]
+        owners = self.topology.owners_in(settings, capabilities_of(self._find_mode(settings.mode)))
         row = owners[partition_of(key_hash(keyspace, key), self.topology.shift)]
         return list(map(self.name_of, row))
 
@@ -450,8 +451,10 @@ class World:
         return {name: self._digests_at(process, keyspace) for name, process in self.processes.items() if process.is_up}
 
     def _digests_at(self, process: Process, keyspace: str) -> dict[int, str]:
+        settings = process.node.keyspaces[keyspace]
+        capabilities = process.node.capabilities[settings.mode]
         try:
-            return replica_digests(process.engine, self.topology, process.index, process.node.keyspaces[keyspace])
+            return replica_digests(process.engine, self.topology, process.index, settings, capabilities)
         except CorruptionError as error:
             return {-1: str(error)}
 

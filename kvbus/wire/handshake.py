@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from kvbus.core.membership.features import how_to_get
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
@@ -135,7 +136,7 @@ class Handshake:
         needed = () if self._topology is None else self._topology.state.features
         if missing := [feature for feature in needed if feature not in hello.features]:
             return Refusal(
-                f"the cluster uses features that {hello.name} lacks ({', '.join(missing)}); upgrade kvbus there"
+                f"the cluster uses features that {hello.name} lacks ({', '.join(missing)}); {how_to_get(missing)} there"
             )
         known = self.known.get(hello.name)
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import ModePlugin
+from tests.conformance import released_example_mode
 from tests.conformance.example_mode import PrimaryPlugin
 from tests.conformance.mode_suite import ModeSuite
 from tests.sim.world import World
@@ -17,6 +18,11 @@ class TestApMode(ModeSuite):
 class TestExampleMode(ModeSuite):
     def plugin(self) -> ModePlugin:
         return PrimaryPlugin()
+
+
+class TestReleasedExampleMode(ModeSuite):
+    def plugin(self) -> ModePlugin:
+        return released_example_mode.PrimaryPlugin()
 
 
 class TestCpMode(ModeSuite):

@@ -11,6 +11,7 @@ import typer
 from kvbus.cli.connection import connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import Output, print_json, report_errors, say
+from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import BadRequest
 
@@ -33,7 +34,11 @@ ConflictsOption = Annotated[
 def add(
     name: NameArgument,
     mode: Annotated[
-        str, typer.Option(help="ap (eventually consistent) or cp (Raft, needs a majority). Cannot be changed later.")
+        str,
+        typer.Option(
+            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in that all members have. "
+            "Cannot be changed later."
+        ),
     ] = "ap",
     r: ReadOption = None,
     w: WriteOption = None,
@@ -47,6 +52,8 @@ def add(
 
     All nodes serve the keyspace immediately. Nodes that join later also serve it.
     """
+    # Older nodes accept only lower case.
+    mode = match_mode(mode, BUILT_IN)
     given = {"mode": mode, "r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
     _request_change(name, given, folder, connect, output, is_new=True)
 

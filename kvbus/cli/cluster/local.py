@@ -38,7 +38,9 @@ def up(
         int | None,
         typer.Option(min=1, max=99, help=f"Number of nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
     ] = None,
-    mode: Annotated[str | None, typer.Option(help="The default keyspace's mode: ap or cp. \\[default: ap]")] = None,
+    mode: Annotated[
+        str | None, typer.Option(help="The default keyspace's mode: ap, cp or an installed plug-in. \\[default: ap]")
+    ] = None,
     base_port: Annotated[
         int | None,
         typer.Option(
@@ -68,8 +70,7 @@ def up(
     from kvbus.local.config_files import relocated_nodes
 
     with report_errors(output):
-        if mode not in (None, "ap", "cp"):
-            raise typer.BadParameter(f"there is no mode {mode!r}; choose ap or cp", param_hint="--mode")
+        mode = None if mode is None else _installed_mode(mode)
         place = ClusterFolder(folder)
         with place.locked():
             before = relocated_nodes(place) if place.exists() else []
@@ -86,6 +87,18 @@ def up(
         say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
         say(f"  {own_command()} put greeting hello --dir {shell_word(folder)}")
         say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
+
+
+def _installed_mode(given: str) -> str:
+    """Return the name of the installed mode that ``--mode`` selects."""
+    from kvbus.plugins import mode_capabilities, mode_name
+
+    name = mode_name(given)
+    try:
+        mode_capabilities(name)
+    except ConfigError as error:
+        raise typer.BadParameter(str(error), param_hint="--mode") from error
+    return name
 
 
 @contextmanager

@@ -61,14 +61,14 @@ def torture(
     """
     with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError
-        from kvbus.plugins import mode_plugin
+        from kvbus.plugins import mode_name, mode_plugin
         from kvbus.torture.campaign import Campaign, parse_seeds
         from kvbus.torture.nemesis import ONLY_CP, THEMES
         from kvbus.torture.plan import SWARM
 
         if theme == SWARM and (mode is not None or nodes is not None):
             raise ConfigError("each swarm seed chooses its own modes and cluster size; omit --mode and --nodes")
-        mode, nodes = "ap" if mode is None else mode, nodes or 5
+        mode, nodes = "ap" if mode is None else mode_name(mode), nodes or 5
         mode_plugin(mode)
         if theme not in (None, *THEMES, SWARM):
             raise ConfigError(f"unknown theme {theme!r}; the themes are {', '.join([*THEMES, SWARM])}")

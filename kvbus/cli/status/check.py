@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import cast
+
 import typer
 
 from kvbus.cli.connection import connected
@@ -13,8 +16,9 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, report_errors, say
-from kvbus.cli.status.findings import findings
+from kvbus.cli.status.findings import findings, names
 from kvbus.cli.status.survey import survey
+from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 
@@ -39,6 +43,12 @@ def check(
         for each in wrong:
             say(each.message)
     else:
-        say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up, and no replica is missing")
+        keyspaces = cast("Mapping[str, Mapping[str, str]]", found.hello["keyspaces"])
+        # Only the built-in modes report missing replicas in statistics that kvbus knows.
+        unchecked = [name for name, keyspace in keyspaces.items() if keyspace["mode"] not in BUILT_IN]
+        replicas = (
+            f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
+        )
+        say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up{replicas}")
     if wrong:
         raise typer.Exit(EXIT_ERROR)

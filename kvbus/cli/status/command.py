@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, cast
 
-from kvbus.cli.connection import NodeView, Progress, connected
+from kvbus.cli.connection import NodeView, Progress, connected, keyspace_capabilities
 from kvbus.cli.faults.fault_requests import describe_faults
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
@@ -16,7 +16,7 @@ from kvbus.cli.options import (
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, table
 from kvbus.cli.status.findings import findings, names, replica_set
-from kvbus.cli.status.guarantees import outcome_below_quorum, quorum_text, read_guarantee
+from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
@@ -124,19 +124,17 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
         yield f"  {line}", ""
 
 
+def _keyspaces(found: Survey) -> dict[str, Mapping[str, object]]:
+    reported = cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"])
+    return {name: known_settings(each, keyspace_capabilities(found.hello, name)) for name, each in reported.items()}
+
+
 def _draw_keyspaces(found: Survey) -> None:
     nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
     replicas = replica_set(cast("Sequence[Sequence[int]]", found.topology["owners"])[0], nodes)
-    keyspaces = cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"])
+    keyspaces = _keyspaces(found)
     rows = [
-        [
-            name,
-            str(keyspace["mode"]).upper(),
-            quorum_text(keyspace, "r"),
-            quorum_text(keyspace, "w"),
-            read_guarantee(keyspace, replicas),
-            outcome_below_quorum(keyspace),
-        ]
+        [name, str(keyspace["mode"]).upper(), *guarantees(keyspace, keyspace_capabilities(found.hello, name), replicas)]
         for name, keyspace in keyspaces.items()
     ]
     print_styled("")
@@ -159,7 +157,7 @@ def _report(found: Survey) -> dict[str, object]:
         "asked": found.asked,
         "epoch": found.topology["epoch"],
         **Progress.of(found.topology)._asdict(),
-        "keyspaces": found.hello["keyspaces"],
+        "keyspaces": _keyspaces(found),
         "nodes": [_node_map(node, found.reports[node.name]) for node in found.members],
         "faults": _faults(found),
     }

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
-from kvbus.cli.connection import NodeView, moving_replicas
+from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
@@ -73,7 +73,8 @@ def _refusals(found: Survey) -> Iterator[Finding]:
     accounts = [account for account in found.reports.values() if account.stats]
     owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
     for name, keyspace in cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"]).items():
-        if keyspace["mode"] == "cp":
+        capabilities = keyspace_capabilities(found.hello, name)
+        if capabilities.uses_raft_groups:
             led = {partition for account in accounts for partition in _led(account)}
             refused = {"reads and writes": len(owners) - len(led)}
             why = "no majority of their replicas has a leader"
@@ -82,9 +83,17 @@ def _refusals(found: Survey) -> Iterator[Finding]:
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
                 why += "restart the witness with an empty data directory"
-        else:
+        elif capabilities.uses_quorums:
             refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
             why = "too few of their replicas are reachable"
+        elif capabilities.replicas is not None:
+            nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
+            running = {account.hello["node"] for account in accounts}
+            rows = [row[: capabilities.replicas] for row in owners]
+            refused = {"reads and writes": sum(all(nodes[i]["name"] not in running for i in row) for row in rows)}
+            why = "none of their replicas is reachable"
+        else:
+            continue
         for what, count in refused.items():
             if count:
                 which = "all" if count == len(owners) else "some"

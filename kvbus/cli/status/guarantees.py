@@ -1,33 +1,48 @@
-"""Descriptions of the consistency guarantees that follow from a keyspace's R and W."""
+"""Descriptions of the consistency guarantees of a keyspace, which follow from its mode and its R and W."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import cast
 
+from kvbus.core.capabilities import BUILT_IN, CONSISTENCY_SETTINGS, Capabilities
 from kvbus.core.quorum import Clause, ReplicaSet, needed_for, target_clauses
 
 
-def quorum_text(keyspace: Mapping[str, object], size: str) -> str:
-    """Describe a quorum size. ``size`` is ``r`` or ``w``, and ``keyspace`` is an entry of a ``hello`` reply."""
-    if keyspace["mode"] == "cp":
-        return "majority"
+def guarantees(keyspace: Mapping[str, object], capabilities: Capabilities, replicas: ReplicaSet) -> list[str]:
+    """Describe the read quorum, the write quorum, the data that a read sees and the outcome without a quorum.
+
+    ``keyspace`` is an entry of a ``hello`` reply, and ``capabilities`` belong to its mode.
+    """
+    if not capabilities.uses_quorums:
+        return [
+            capabilities.read_quorum,
+            capabilities.write_quorum,
+            capabilities.read_sees,
+            capabilities.without_quorum,
+        ]
+    outcome = "rejected" if keyspace.get("availability") == "quorum" else "degraded"
+    return [_quorum_text(keyspace, "r"), _quorum_text(keyspace, "w"), read_guarantee(keyspace, replicas), outcome]
+
+
+def known_settings(keyspace: Mapping[str, object], capabilities: Capabilities) -> Mapping[str, object]:
+    """Return an entry of a ``hello`` reply, with None for each value that may not describe a third-party mode."""
+    if keyspace["mode"] in BUILT_IN or capabilities.uses_quorums:
+        return keyspace
+    n = capabilities.replicas and min(capabilities.replicas, cast("int", keyspace["n"]))
+    return {**keyspace, **dict.fromkeys(("preset", *CONSISTENCY_SETTINGS)), "n": n}
+
+
+def _quorum_text(keyspace: Mapping[str, object], size: str) -> str:
     target = keyspace[size]
     return f"{target} of {keyspace['n']}" if isinstance(target, int) else str(target)
-
-
-def outcome_below_quorum(keyspace: Mapping[str, object]) -> str:
-    """Describe the outcome of an operation that does not reach its quorum."""
-    return "rejected" if keyspace["mode"] == "cp" or keyspace.get("availability") == "quorum" else "degraded"
 
 
 def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
-    if keyspace["mode"] == "cp" or all(
-        _quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs
-    ):
+    if all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs):
         return "the last write"
     if len(dcs) > 1 and all(_quorums_overlap(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"

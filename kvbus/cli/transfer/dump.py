@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kvbus.cli.connection import Connection, connected
+from kvbus.cli.connection import Connection, connected, keyspace_capabilities
 from kvbus.cli.options import (
     ConnectOption,
     DeadlineOption,
@@ -71,7 +71,7 @@ def dump(
         with open_output(output) as target, _progress(link) as reached:
             target.write(head)
             for keyspace in keyspaces:
-                level = cl or ("quorum" if link.keyspaces[keyspace]["mode"] == "ap" else None)
+                level = cl or ("quorum" if keyspace_capabilities(link.hello, keyspace).uses_quorums else None)
                 entries = link.client.scan(
                     wanted, with_values=True, with_ttl=True, cl=level, deadline_ms=deadline_ms, keyspace=keyspace
                 )

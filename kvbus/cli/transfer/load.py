@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kvbus.cli.connection import Connection, connected
+from kvbus.cli.connection import Connection, connected, keyspace_capabilities
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -138,7 +138,10 @@ def _note(said: str) -> None:
 
 def _keyspaces(link: Connection) -> dict[str, bool]:
     """Map each keyspace of the cluster to whether it keeps siblings."""
-    return {name: each["mode"] == "ap" and each.get("conflicts") != "newest" for name, each in link.keyspaces.items()}
+    return {
+        name: keyspace_capabilities(link.hello, name).keeps_siblings and each.get("conflicts") != "newest"
+        for name, each in link.keyspaces.items()
+    }
 
 
 @contextmanager

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from kvbus.core.links import Links
-from kvbus.core.membership.features import FEATURES
+from kvbus.core.membership.features import FEATURES, MODE_PREFIX
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
-from kvbus.errors import Unsupported
+from kvbus.errors import BadRequest, Unsupported
 
 
 class FeatureGate:
@@ -52,6 +52,34 @@ class FeatureGate:
             fixes.append(f"start, reconnect or force-remove {', '.join(down)}")
         if fixes:
             raise Unsupported(f"all members must be connected and support the feature {feature}; {'; '.join(fixes)}")
+
+    def require_mode(self, mode: str, installed: Collection[str], document: Document) -> None:
+        """Check that every member is connected and has the third-party ``mode``. This node has the modes ``installed``.
+
+        Raises:
+            BadRequest: No member has the mode, so the name is probably wrong.
+            Unsupported: A member lacks the mode, or is not connected and might lack it.
+        """
+        connected, down = self._peers(document)
+        lacking = self._lacking(MODE_PREFIX + mode, connected)
+        if mode not in installed:
+            lacking = sorted([*lacking, document.entries[self._links.me].member.name])
+        if len(lacking) > len(connected):
+            raise BadRequest(
+                f"no mode {mode[:64]!r} is installed on {', '.join(lacking)}; choose one of: {', '.join(installed)}"
+            )
+        fixes: list[str] = []
+        if lacking:
+            fixes.append(f"install it on {', '.join(lacking)}, upgrade kvbus there if it is older, and restart")
+        if down:
+            fixes.append(f"start, reconnect or force-remove {', '.join(down)}")
+        if fixes:
+            raise Unsupported(f"all members must be connected and have mode {mode} installed; {'; '.join(fixes)}")
+
+    def peer_modes(self) -> list[str]:
+        """Return the third-party modes that any peer has announced."""
+        names = [name for features in self._announced.values() for name in features if name.startswith(MODE_PREFIX)]
+        return [name.removeprefix(MODE_PREFIX) for name in dict.fromkeys(names)]
 
     def _peers(self, document: Document) -> tuple[list[str], list[str]]:
         """Return the names of the other members that are connected, and of those that are not."""

@@ -6,9 +6,10 @@ members have announced it too. The features of operations come from :mod:`kvbus.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.operations import OPERATIONS
 
@@ -35,6 +36,13 @@ FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
+MODE_PREFIX = "mode:"
+"""The prefix of the feature that a node announces for each third-party mode that it has installed."""
+
+
+def mode_features(modes: Iterable[str]) -> list[str]:
+    """Return the features that stand for the third-party modes among ``modes``."""
+    return [MODE_PREFIX + mode for mode in modes if mode not in BUILT_IN]
 
 
 def gated_settings() -> dict[str, tuple[str, ...]]:
@@ -51,4 +59,14 @@ def gated_values(keyspace: Keyspace) -> dict[str, object]:
 def needed_by(keyspace: Keyspace) -> list[str]:
     """Return the features that a node needs to serve ``keyspace``."""
     used = gated_values(keyspace)
-    return [name for name, feature in FEATURES.items() if any(setting in used for setting in feature.settings)]
+    names = [name for name, feature in FEATURES.items() if any(setting in used for setting in feature.settings)]
+    return names + mode_features([keyspace.mode])
+
+
+def how_to_get(features: Iterable[str]) -> str:
+    """Return the advice for a node that lacks ``features``."""
+    fixes = [
+        f"install mode {name.removeprefix(MODE_PREFIX)}" if name.startswith(MODE_PREFIX) else "upgrade kvbus"
+        for name in features
+    ]
+    return " and ".join(dict.fromkeys(fixes))

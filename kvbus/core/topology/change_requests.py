@@ -8,10 +8,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import gated_settings
+from kvbus.core.membership.features import MODE_PREFIX, gated_settings, how_to_get
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
@@ -21,7 +22,6 @@ from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
 MEMBER_OPERATIONS = in_scope("membership")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
-_MODES = ("ap", "cp")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
 _MAX_REPLICAS, _MAX_WEIGHT = 255, 1e9
 
@@ -37,6 +37,8 @@ class ChangeRequests:
     Args:
         keyspaces: The keyspaces that this node currently serves.
         links: The node's links, which show the members that are running.
+        installed: The capabilities of the modes that this node has, by name.
+        frame_conflict: Returns a running mode that uses the same peer frame kinds as the given mode, or None.
     """
 
     def __init__(
@@ -48,7 +50,10 @@ class ChangeRequests:
         cluster: str,
         leader_dc: str,
         configured: Mapping[str, Keyspace],
+        installed: Mapping[str, Capabilities],
+        frame_conflict: Callable[[str], str | None],
     ) -> None:
+        self._installed, self._frame_conflict = installed, frame_conflict
         self._cluster, self._leader_dc = cluster, leader_dc
         self._modes = {name: keyspace.mode for name, keyspace in configured.items()}
         self._keyspaces = keyspaces
@@ -83,6 +88,11 @@ class ChangeRequests:
         """Return ``document`` with mode cp for every keyspace that this node serves in that mode."""
         return changes.with_cp_modes(document, {name: each.mode for name, each in self._keyspaces.items()})
 
+    def raft_mode(self, document: Document) -> str | None:
+        """Return the mode with Raft groups that this node serves or that ``document`` uses, if there is one."""
+        modes = [keyspace.mode for keyspace in (*self._keyspaces.values(), *document.keyspaces)]
+        return next((mode for mode in modes if self._installed.get(mode, Capabilities()).uses_raft_groups), None)
+
     def restore_modes(self, document: Document) -> Document:
         """Return the next document if ``document`` has turned a CP keyspace into an AP one, and otherwise itself."""
         restored = self.with_served_modes(document)
@@ -101,9 +111,8 @@ class ChangeRequests:
 
     def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
         if missing := [feature for feature in document.features if feature not in features]:
-            raise Unsupported(
-                f"the cluster uses features that {member.name} lacks ({', '.join(missing)}); upgrade kvbus there"
-            )
+            lacks = f"{member.name} lacks ({', '.join(missing)})"
+            raise Unsupported(f"the cluster uses features that {lacks}; {how_to_get(missing)} there")
         node = document.named(member.name)
         if node is not None and self._links.reachable() >> node & 1:
             known = document.entries[node]
@@ -116,7 +125,8 @@ class ChangeRequests:
         """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
         keyspaces = {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
         known = keyspaces.get(name)
-        mode = _one_of(_MODES, fields, "mode", "ap" if known is None else known.mode)
+        requested = _text(fields, "mode", "ap" if known is None else known.mode)
+        mode = match_mode(requested, dict.fromkeys([*self._installed, *self._gate.peer_modes()]))
         if known is not None and known.mode != mode:
             raise BadRequest(
                 f"{name} has mode {known.mode}, which is permanent; copy its data with kvbus dump and load"
@@ -126,8 +136,11 @@ class ChangeRequests:
         base = known or Keyspace(name=name, mode=mode)
         if colliding := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
             raise BadRequest(f"{name} has the same hash as {colliding.name}; choose another name")
-        if mode == "cp" and (wrong := [key for key in ("r", "w", "availability", "conflicts") if key in fields]):
-            raise BadRequest(f"mode cp always uses a majority and has no siblings; omit {', '.join(wrong)}")
+        if mode not in self._installed or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
+            self._gate.require_mode(mode, self._installed, document)
+        capabilities = self._installed[mode]
+        if rejected := capabilities.rejected_settings(fields):
+            raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
         keyspace = Keyspace(
             name=name,
             mode=mode,
@@ -136,16 +149,32 @@ class ChangeRequests:
             availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
         )
-        if mode == "cp" and all(each.mode != "cp" for each in keyspaces.values()):
-            self._require_raft_members(document)
+        is_first = all(each.mode != mode for each in keyspaces.values())
+        if is_first:
+            self._check_first_keyspace(mode, document)
         gated: dict[str, Any] = {
             key: _one_of(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
         }
         after = changes.set_keyspace(document, replace(keyspace, **gated))
+        if not (is_first or capabilities.opens_keyspaces or after is document):
+            raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
         for feature in after.features:
             if feature not in document.features:
                 self._gate.require(feature, document)
         return after
+
+    def _check_first_keyspace(self, mode: str, document: Document) -> None:
+        """Check that the members can start ``mode`` now."""
+        is_leaving = any(document.entries[node].is_leaving for node in document.living())
+        if mode not in BUILT_IN and (is_leaving or document.moves or changes.pending_moves(document)):
+            # A mode that does not support rebalancing would stall it forever.
+            raise Unsupported(f"the first keyspace of mode {mode} cannot be added during rebalancing; retry afterwards")
+        if other := self._frame_conflict(mode):
+            raise Unsupported(f"modes {mode} and {other} use the same peer frame kinds; change frame_kinds in {mode}")
+        if self._installed[mode].uses_raft_groups:
+            if other := self.raft_mode(document):
+                raise BadRequest(f"a cluster can have only one mode with Raft groups; use mode {other}")
+            self._require_raft_members(document)
 
     def _require_raft_members(self, document: Document) -> None:
         """Refuse to create the Raft groups while a member is down, because their first election needs every replica."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, cast
 from zlib import crc32
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import FEATURES, gated_settings, gated_values
+from kvbus.core.membership.features import FEATURES, MODE_PREFIX, gated_settings, gated_values
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
@@ -200,7 +200,7 @@ def decode_document(data: bytes) -> Document:
         if check != _checksum(fields):
             raise ValueError("the checksum does not match")
         features = tuple(cast("list[str]", fields.get("features", [])))
-        if unknown := [name for name in features if name not in FEATURES]:
+        if unknown := [name for name in features if name not in FEATURES and not name.startswith(MODE_PREFIX)]:
             raise ValueError(f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus")
         members = cast("list[dict[str, object]]", fields["members"])
         moves = cast("list[tuple[int, int, int | None, int]]", fields["moves"])

@@ -54,7 +54,9 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
 def own_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
     """Return this node's report."""
     is_rebuilding = any(mode.status().get("filling") for mode in modes.values())
-    return Report(epoch, is_rebuilding, modes["cp"].replica_states() if "cp" in modes else {})
+    # At most one mode has Raft groups. A mode that does not inherit from the port may lack the method.
+    states = [mode.replica_states() for mode in modes.values() if hasattr(mode, "replica_states")]
+    return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()})
 
 
 class ForceRemoval:
@@ -67,6 +69,7 @@ class ForceRemoval:
         links: Links,
         modes: Mapping[str, Mode],
         *,
+        raft_mode: Callable[[Document], str | None],
         query: int,
         now: float,
         deadline: float,
@@ -75,6 +78,7 @@ class ForceRemoval:
         self._topology = topology
         self._links = links
         self._modes = modes
+        self._raft_mode = raft_mode
         self.query = query
         self.poll_at = self._now = now
         self._patience = min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
@@ -122,7 +126,7 @@ class ForceRemoval:
         if is_early and mask_of(after.living()) & reachable & ~mask_of(list(reports)):
             return None
         doubtful = _rebuilding_owners(document, after, reports)
-        if "cp" in self._modes or any(keyspace.mode == "cp" for keyspace in document.keyspaces):
+        if self._raft_mode(document) is not None:
             for number in dict.fromkeys(self._topology.raft_group_of):
                 doubtful |= _doubtful_replicas(document, after, number, reports, reachable)
         if not doubtful:

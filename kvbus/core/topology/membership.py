@@ -170,6 +170,7 @@ class Membership:
                 self._topology,
                 self._links,
                 self._modes,
+                raft_mode=self._change_requests.raft_mode,
                 query=self._rng.getrandbits(48),
                 now=now,
                 deadline=deadline,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from kvbus.core.capabilities import ALL_OWNERS, Capabilities, default_capabilities
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.addresses import in_domain, is_wildcard
 from kvbus.core.membership.failure_detector import Verdict
@@ -99,9 +100,14 @@ class Topology:
             leader_dc=leader_dc,
         )
 
-    def owners_in(self, keyspace: Keyspace) -> Sequence[Sequence[NodeIndex]]:
-        """Return the replicas of each partition of ``keyspace``, in preference order."""
-        return self.raft_owners if keyspace.mode == "cp" else self.owners
+    def owners_in(self, keyspace: Keyspace, capabilities: Capabilities | None = None) -> Sequence[Sequence[NodeIndex]]:
+        """Return the replicas of each partition of ``keyspace``, in preference order.
+
+        ``capabilities`` are those of the keyspace's mode. They may be omitted for a built-in mode.
+        """
+        capabilities = capabilities or default_capabilities(keyspace.mode)
+        rows = self.raft_owners if capabilities.uses_raft_groups else self.owners
+        return rows if capabilities.replicas in (None, ALL_OWNERS) else [row[: capabilities.replicas] for row in rows]
 
     def _in_leader_order(self) -> tuple[tuple[NodeIndex, ...], ...]:
         """Return each partition's Raft replicas, ordered so that the preferred leaders are balanced across the nodes.

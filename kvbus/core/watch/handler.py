@@ -12,6 +12,7 @@ from math import inf
 from struct import pack
 from typing import cast
 
+from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
@@ -61,7 +62,9 @@ class Watches:
         engine: Engine,
         changes: ChangeLog,
         leaders: Callable[[Keyspace], Collection[int] | None],
+        capabilities: Mapping[str, Capabilities] = BUILT_IN,
     ) -> None:
+        self._capabilities = capabilities
         self._me, self._incarnation = me, incarnation
         self._topology = topology
         self._keyspaces = keyspaces
@@ -116,7 +119,8 @@ class Watches:
         seconds = min(cast("int", fields.get("wait_ms", longest)), longest) / 1000
         heads = EngineHeads.of(keyspace, partitions)
         number = self._number(cast("bytes", position))
-        watch = Watch(next(self._ids), request.call, keyspace, heads, prefix, number, now + seconds)
+        needs_leader = self._capabilities[keyspace.mode].uses_raft_groups
+        watch = Watch(next(self._ids), request.call, keyspace, heads, prefix, number, now + seconds, needs_leader)
         if not self._answer(watch, now, out):
             self._waiting.add(watch)
             self.due = min(self.due, watch.until)
@@ -145,7 +149,7 @@ class Watches:
         while (earliest := waiting.next_to_time_out()) is not None and earliest.until <= tick.now:
             self._wake(earliest, tick.now, out)
         self.due = self._idle_at if earliest is None else earliest.until
-        if waiting.in_cp:
+        if waiting.with_leaders:
             self.due = min(self.due, self._leader_check_at)
         if tick.now >= self._idle_at and not self._waiting:
             self._changes.switch(False)
@@ -214,9 +218,9 @@ class Watches:
         return sorted(wanted)
 
     def _local_partitions(self, keyspace: Keyspace) -> set[int]:
-        topology = self._topology
-        owners = topology.owners if keyspace.mode != "cp" else [topology.raft_owners[g] for g in topology.raft_group_of]
-        return {partition for partition, row in enumerate(owners) if self._me in row}
+        capabilities = self._capabilities[keyspace.mode]
+        owners = self._topology.raft_owners if capabilities.uses_raft_groups else self._topology.owners
+        return {partition for partition, row in enumerate(owners) if self._me in row[: capabilities.replicas]}
 
     def _leaderless(self, keyspace: Keyspace) -> int:
         """Return a mask of the partitions that need a leader and have none."""

@@ -57,14 +57,15 @@ class Watch:
     prefix: bytes
     number: int
     until: float
+    needs_leader: bool = False
     is_led: bool = True
 
 
 class WaitingWatches:
-    """All waiting watches of one node. ``in_cp`` counts those in CP keyspaces."""
+    """All waiting watches of one node. ``with_leaders`` counts those that need a leader."""
 
     def __init__(self) -> None:
-        self.in_cp = 0
+        self.with_leaders = 0
         self._by_id: dict[int, Watch] = {}
         self._by_client: dict[object, dict[int, Watch]] = {}
         # By keyspace number and prefix, then by partition mask.
@@ -92,7 +93,7 @@ class WaitingWatches:
         by_mask = self._by_prefix.setdefault(watch.heads.space + watch.prefix, {})
         by_mask.setdefault(watch.heads.partitions, {})[watch.id] = watch
         self._prefix_lengths[len(watch.prefix)] += 1
-        self.in_cp += watch.keyspace.mode == "cp"
+        self.with_leaders += watch.needs_leader
         heappush(self._timeouts, (watch.until, watch.id))
 
     def remove(self, watch: Watch) -> None:
@@ -108,7 +109,7 @@ class WaitingWatches:
         self._prefix_lengths[len(watch.prefix)] -= 1
         if not self._prefix_lengths[len(watch.prefix)]:
             del self._prefix_lengths[len(watch.prefix)]
-        self.in_cp -= watch.keyspace.mode == "cp"
+        self.with_leaders -= watch.needs_leader
         if len(self._timeouts) > 2 * len(self._by_id):
             self._timeouts = [(each.until, each.id) for each in self._by_id.values()]
             heapify(self._timeouts)

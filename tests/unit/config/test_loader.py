@@ -351,6 +351,10 @@ def test_windows_encodings_and_line_endings_are_read(tmp_path: Path, encoding: s
     assert load_config(path, {}).data_dir == str(tmp_path / "Käse")
 
 
+def test_a_mode_name_may_have_any_letter_case(tmp_path: Path) -> None:
+    assert load(tmp_path, MINIMAL + '[keyspaces.a]\nmode = "AP"\n').keyspaces["a"].mode == "ap"
+
+
 def test_a_mode_of_another_distribution_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     metadata = tmp_path / "yours-1.0.dist-info"
     metadata.mkdir()

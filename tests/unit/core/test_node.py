@@ -12,11 +12,12 @@ from kvbus.core.links import Links
 from kvbus.core.membership.gossip import Gossip
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
+from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.plugins import engine_plugin
+from kvbus.plugins import capabilities_of, engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits, Mode, ModeContext
 from kvbus.sim.disk import MemoryDisk
@@ -47,6 +48,7 @@ def node(*plugin_names: str) -> Node:
             modes=modes,
             frame_modes={kind: plugin.name for plugin in plugins for kind in plugin.frame_kinds},
             operations={plugin.name: plugin.operations for plugin in plugins},
+            capabilities={plugin.name: capabilities_of(plugin) for plugin in plugins},
         ),
         protocols=ClusterProtocols(
             gossip=Gossip(me=NodeIndex(0), incarnation=1, rng=Random(0), encode=CODEC.encode, decode=CODEC.decode)
@@ -75,7 +77,9 @@ def columns(machine: Node, keyspace: str, op: str) -> RequestColumns:
     """Build a request for a key that node 1 owns."""
     found = RequestColumns(op, keyspace, DEFAULT_OPTIONS)
     found.calls, found.slots = [Call(ORIGIN, keyspace.encode(), op, op, 1, False)], [0]
-    found.keys = [b"d" if keyspace == "ap" else b"a"]
+    owners, shift = machine.topology.owners, machine.topology.shift
+    keys = (b"%d" % number for number in range(100))
+    found.keys = [next(key for key in keys if owners[partition_of(key_hash(keyspace, key), shift)] == (0,))]
     found.values, found.contexts = ([b"v"], [None]) if op == "put" else ([], [])
     return found
 
