@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from kvbus.contrib.expiring_values import ExpiringValues, connect
+from kvbus.contrib.expiring_values import ExpiringValues, Missing, Present, connect, to_ttl_ms
+
+_DEFAULT_PREFIX = "cache/"
 
 
 class KvbusCache(BaseCache):
     """A cache that stores its values in a kvbus keyspace, where all processes share them.
 
+    A negative timeout expires a value immediately.
+
     Args:
         location: A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
         default_timeout: The default TTL in seconds. 0 means no expiry.
-        key_prefix: The prefix of all keys. :meth:`clear` deletes only the keys with this prefix.
+        key_prefix: The prefix of all keys, or a function that returns it. :meth:`clear` deletes only the keys with
+            this prefix. The default is ``CACHE_KEY_PREFIX`` under Flask-Caching, and ``cache/`` otherwise.
         ignore_delete_many_errors: Passed to cachelib's ``BaseCache``.
         **options: Additional arguments for :class:`kvbus.Client`.
     """
@@ -29,12 +36,13 @@ class KvbusCache(BaseCache):
         self,
         location: str | Sequence[str],
         default_timeout: int | timedelta = 300,
-        key_prefix: str = "cache/",
+        key_prefix: str | Callable[[], str] | None = None,
         ignore_delete_many_errors: bool = True,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
-        self._values = ExpiringValues(connect(location, **options), key_prefix)
+        self.key_prefix = (_flask_caching_prefix() or _DEFAULT_PREFIX) if key_prefix is None else key_prefix
+        self._values = ExpiringValues(connect(location, **options), self._get_prefix)
 
     def get(self, key: str) -> Any:
         """Read a value.
@@ -67,12 +75,13 @@ class KvbusCache(BaseCache):
             timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
 
         Returns:
-            True, unless the value could not be serialized.
+            False if the value is too large or could not be serialized. The previous value is then deleted.
         """
         data = self.serializer.dumps(value)
-        if data is not None:
-            self._values.set(key, data, self._ttl_ms(timeout))
-        return data is not None
+        if data is None:
+            self._values.delete_many([key])
+            return False
+        return self._values.set(key, data, self._ttl_ms(timeout))
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
         """Store several values.
@@ -82,11 +91,12 @@ class KvbusCache(BaseCache):
             timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
 
         Returns:
-            The keys that were stored.
+            The keys that were stored. As in :meth:`set`, an unsuitable value deletes the previous one.
         """
         dumped = {key: self.serializer.dumps(value) for key, value in mapping.items()}
         values = {key: data for key, data in dumped.items() if data is not None}
-        failed = self._values.set_many(values, self._ttl_ms(timeout))
+        failed = set(self._values.set_many(values, self._ttl_ms(timeout)))
+        self._values.delete_many(key for key in dumped if key not in values)
         return [key for key in values if key not in failed]
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
@@ -99,9 +109,13 @@ class KvbusCache(BaseCache):
 
         Returns:
             Whether the value was stored.
+
+        Raises:
+            RequestTimeout: The outcome is unknown.
         """
         data = self.serializer.dumps(value)
-        return data is not None and self._values.add(key, data, self._ttl_ms(timeout))
+        is_pickle = getattr(type(self.serializer), "loads", None) is BaseSerializer.loads
+        return data is not None and self._values.add(key, data, self._ttl_ms(timeout), is_pickle=is_pickle)
 
     def delete(self, key: str) -> bool:
         """Delete a value.
@@ -113,6 +127,18 @@ class KvbusCache(BaseCache):
             Whether the key was cached.
         """
         return self._values.delete(key)
+
+    def delete_many(self, *keys: str) -> list[str]:
+        """Delete several values.
+
+        Args:
+            *keys: The cache keys.
+
+        Returns:
+            The keys that no longer have a value, which includes those that had none.
+        """
+        self._values.delete_many(keys)
+        return list(keys)
 
     def has(self, key: str) -> bool:
         """Check whether a key is cached.
@@ -131,7 +157,7 @@ class KvbusCache(BaseCache):
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
-        """Add ``delta`` to a number. A missing key counts as 0.
+        """Add ``delta`` to a number and keep its remaining TTL. A missing key starts at 0 with the default timeout.
 
         Args:
             key: The cache key.
@@ -142,16 +168,30 @@ class KvbusCache(BaseCache):
         """
         number = 0
 
-        def add(found: bytes | None) -> bytes:
+        def update(found: bytes | None) -> bytes:
             nonlocal number
+            if found is None:
+                raise Missing
             number = (self._load(found) or 0) + delta
             return bytes(self.serializer.dumps(number))
 
-        self._values.modify(key, add, self._ttl_ms(None))
-        return number
+        def create(found: bytes | None) -> bytes:
+            if found is not None:
+                raise Present
+            return bytes(self.serializer.dumps(delta))
+
+        ttl_ms = self._ttl_ms(None)
+        while True:
+            with suppress(Missing):
+                self._values.modify(key, update)
+                return number
+            with suppress(Present):
+                if ttl_ms != 0:
+                    self._values.modify(key, create, ttl_ms)
+                return delta
 
     def dec(self, key: str, delta: int = 1) -> int:
-        """Subtract ``delta`` from a number. A missing key counts as 0.
+        """Subtract ``delta`` from a number, as :meth:`inc` adds to it.
 
         Args:
             key: The cache key.
@@ -162,9 +202,28 @@ class KvbusCache(BaseCache):
         """
         return self.inc(key, -delta)
 
+    def _get_prefix(self) -> str:
+        return self.key_prefix if isinstance(self.key_prefix, str) else self.key_prefix()
+
     def _load(self, data: bytes | None) -> Any:
         return None if data is None else self.serializer.loads(data)
 
     def _ttl_ms(self, timeout: int | timedelta | None) -> int | None:
         seconds = self._normalize_timeout(timeout)
-        return seconds * 1000 if seconds > 0 else None
+        return None if seconds == 0 else to_ttl_ms(seconds)
+
+
+def _flask_caching_prefix() -> str | Callable[[], str] | None:
+    """Return ``CACHE_KEY_PREFIX`` if Flask-Caching is constructing the backend, and None otherwise.
+
+    Flask-Caching passes no configuration to a backend whose import path contains "cachelib". It also has no application
+    context at that time, and it does not keep the settings that were passed to ``init_app``. The merged settings exist
+    only as the argument of ``Cache._set_cache``, so this function reads them from the call stack.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "_set_cache" and frame.f_globals.get("__name__") == "flask_caching":
+            prefix: str | Callable[[], str] | None = frame.f_locals["config"].get("CACHE_KEY_PREFIX")
+            return prefix
+        frame = frame.f_back
+    return None

@@ -7,10 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # pyright: ignore[reportMissingTypeStubs]
 
 from kvbus.client import Client
-from kvbus.contrib.expiring_values import ExpiringValues, connect
+from kvbus.contrib.expiring_values import ExpiringValues, connect, to_ttl_ms
 
 _PREFIX = "django/"
 
@@ -35,7 +36,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         place = location if isinstance(location, str) else tuple(location)
-        self._values = ExpiringValues(_client(place, tuple(params.get("OPTIONS", {}).items())), _PREFIX)
+        self._values = ExpiringValues(_client(place, tuple(params.get("OPTIONS", {}).items())), lambda: _PREFIX)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         """Read a value.
@@ -68,17 +69,15 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value, replacing any existing one.
 
+        If the value is too large, the key is deleted and a warning is logged.
+
         Args:
             key: The cache key.
             value: The value to store.
             timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
             version: The key version. None selects the cache's default version.
         """
-        whole, data, ttl_ms = self._key(key, version), _dump(value), self._ttl_ms(timeout)
-        if ttl_ms == 0:
-            self._values.delete_many([whole])
-        else:
-            self._values.set(whole, data, ttl_ms)
+        self._values.set(self._key(key, version), _dump(value), self._ttl_ms(timeout))
 
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -93,12 +92,9 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         Returns:
             The keys that could not be stored.
         """
-        wanted, ttl_ms = {self._key(key, version): key for key in data}, self._ttl_ms(timeout)
-        if ttl_ms == 0:
-            self._values.delete_many(wanted)
-            return []
-        values = {whole: _dump(data[key]) for whole, key in wanted.items()}
-        return [wanted[whole] for whole in self._values.set_many(values, ttl_ms)]
+        wanted = {self._key(key, version): key for key in data}
+        values = {full_key: _dump(data[key]) for full_key, key in wanted.items()}
+        return [wanted[full_key] for full_key in self._values.set_many(values, self._ttl_ms(timeout))]
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
@@ -112,10 +108,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         Returns:
             Whether the value was stored.
         """
-        whole, data, ttl_ms = self._key(key, version), _dump(value), self._ttl_ms(timeout)
-        if ttl_ms == 0:
-            return self._values.get(whole) is None
-        return self._values.add(whole, data, ttl_ms)
+        return self._values.add(self._key(key, version), _dump(value), self._ttl_ms(timeout), is_pickle=True)
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set a value's TTL, counted from now.
@@ -128,8 +121,19 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         Returns:
             Whether the key was cached.
         """
-        whole, ttl_ms = self._key(key, version), self._ttl_ms(timeout)
-        return self._values.delete(whole) if ttl_ms == 0 else self._values.touch(whole, ttl_ms)
+        return self._values.touch(self._key(key, version), self._ttl_ms(timeout))
+
+    def has_key(self, key: str, version: int | None = None) -> bool:
+        """Check whether a key is cached, without unpickling its value.
+
+        Args:
+            key: The cache key.
+            version: The key version. None selects the cache's default version.
+
+        Returns:
+            True if the key has a value.
+        """
+        return self._values.get(self._key(key, version)) is not None
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         """Add ``delta`` to a number and keep its remaining TTL.
@@ -182,14 +186,66 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         """Delete all of Django's cached values, regardless of their key prefix and version."""
         self._values.clear()
 
+    # BaseCache composes the following methods of aget, aset and adelete. Its aincr therefore loses concurrent updates,
+    # its aset_many reports no failures, and its batches take one round trip per key.
+
+    async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
+        """Run :meth:`incr` without blocking the event loop.
+
+        Args:
+            key: The cache key.
+            delta: The amount.
+            version: The key version. None selects the cache's default version.
+        """
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def ahas_key(self, key: str, version: int | None = None) -> bool:
+        """Run :meth:`has_key` without blocking the event loop.
+
+        Args:
+            key: The cache key.
+            version: The key version. None selects the cache's default version.
+        """
+        return await sync_to_async(self.has_key)(key, version)
+
+    async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        """Run :meth:`get_many` without blocking the event loop.
+
+        Args:
+            keys: The cache keys.
+            version: The key version. None selects the cache's default version.
+        """
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        """Run :meth:`set_many` without blocking the event loop.
+
+        Args:
+            data: The values to store, by key.
+            timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
+            version: The key version. None selects the cache's default version.
+        """
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        """Run :meth:`delete_many` without blocking the event loop.
+
+        Args:
+            keys: The cache keys.
+            version: The key version. None selects the cache's default version.
+        """
+        await sync_to_async(self.delete_many)(keys, version)
+
     def _key(self, key: str, version: int | None) -> str:
-        whole: Any = self.make_and_validate_key(key, version=version)  # pyright: ignore[reportUnknownMemberType]
-        return str(whole)
+        full_key: Any = self.make_and_validate_key(key, version=version)  # pyright: ignore[reportUnknownMemberType]
+        return str(full_key)
 
     def _ttl_ms(self, timeout: Any) -> int | None:
         """Convert a Django timeout to a TTL in milliseconds. None means no expiry, and 0 means immediate expiry."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return None if seconds is None else max(0, int(seconds * 1000))
+        return None if seconds is None else to_ttl_ms(float(seconds))
 
 
 def _dump(value: Any) -> bytes:

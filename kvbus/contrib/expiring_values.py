@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from hashlib import sha256
 from typing import Any, TypeVar
 
-from kvbus.client import Client, GetReply
-from kvbus.errors import ClientError, RequestTimeout, TooLarge
+from kvbus.client import Client, GetReply, Siblings
+from kvbus.errors import ClientError, Conflict, RequestTimeout, TooLarge
 
 FOR_EVER_MS = 1 << 46
 """The longest TTL that a request can carry, about two thousand years."""
 
+_KEY_BYTES = 1024
+"""The longest key that a node accepts. The stored form of longer keys depends on this number."""
+_HASH_SEPARATOR = b"\xff"
+"""UTF-8 never contains this byte, so a shortened key cannot equal an ordinary key."""
+_TAG_BYTES = 16
+_DELETE_ATTEMPTS = 3
+
 Result = TypeVar("Result")
+
+logger = logging.getLogger("kvbus.contrib")
 
 
 class Present(Exception):
@@ -34,18 +46,21 @@ def connect(location: str | Sequence[str], **options: Any) -> Client:
     """
     if isinstance(location, str) and location.startswith("kvbus://"):
         return Client.from_url(location, **options)
-    return Client(location, **options)
+    # Django's Redis and memcached backends also accept semicolons between addresses.
+    return Client(location.replace(";", ",") if isinstance(location, str) else location, **options)
 
 
 class ExpiringValues:
     """The values of one cache. If a key has siblings, every reader gets the same one.
 
+    A TTL of 0 expires a value immediately. A value that exceeds the size limit is not stored, and a warning is logged.
+
     Args:
         client: The client to use.
-        prefix: The prefix of all keys in this cache.
+        prefix: A function that returns the prefix of all keys in this cache.
     """
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(self, client: Client, prefix: Callable[[], str]) -> None:
         self._client = client
         self._prefix = prefix
 
@@ -58,7 +73,7 @@ class ExpiringValues:
         Returns:
             The value, or None if the key is not cached.
         """
-        return _value(self._client.get(self._prefix + key))
+        return _value(self._client.get(self._stored_key(key)))
 
     def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
         """Read several values.
@@ -69,9 +84,9 @@ class ExpiringValues:
         Returns:
             The value of each key, in order, with None for a key that is not cached.
         """
-        return list(map(_value, self._client.get_many(self._prefixed(keys), raise_on_error=True)))
+        return list(map(_value, self._client.get_many(self._stored_keys(keys), raise_on_error=True)))
 
-    def set(self, key: str, value: bytes, ttl_ms: int | None) -> None:
+    def set(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
         """Store a value, replacing any existing one.
 
         Args:
@@ -79,14 +94,19 @@ class ExpiringValues:
             value: The value to store.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
 
-        Raises:
-            TooLarge: The value is too large. The previous value is deleted, because it is out of date.
+        Returns:
+            False if the value is too large. The previous value is then deleted, because it is out of date.
         """
+        if ttl_ms == 0:
+            self.delete_many([key])
+            return True
         try:
-            _retry_on_timeout(lambda: self._client.put(self._prefix + key, value, ttl_ms=ttl_ms))
-        except TooLarge:
-            self._client.delete(self._prefix + key)
-            raise
+            _retry_on_timeout(lambda: self._client.put(self._stored_key(key), value, ttl_ms=ttl_ms))
+        except TooLarge as error:
+            _warn_too_large(error)
+            self.delete_many([key])
+            return False
+        return True
 
     def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> list[str]:
         """Store several values.
@@ -96,34 +116,73 @@ class ExpiringValues:
             ttl_ms: The TTL in milliseconds, or None for no expiry.
 
         Returns:
-            The keys that could not be stored.
+            The keys that could not be stored. If a value is too large, the previous value of its key is deleted.
         """
-        items = [(self._prefix + key, value) for key, value in values.items()]
-        outcomes = self._client.put_many(items, ttl_ms=ttl_ms, raise_on_error=False)
-        return [key for key, outcome in zip(values, outcomes, strict=True) if isinstance(outcome, ClientError)]
+        if ttl_ms == 0:
+            self.delete_many(values)
+            return []
+        errors = self._put_many(values, ttl_ms)
+        if timed_out := {key: values[key] for key, error in errors.items() if isinstance(error, RequestTimeout)}:
+            errors = {key: error for key, error in errors.items() if key not in timed_out}
+            errors |= self._put_many(timed_out, ttl_ms)
+        if too_large := [key for key, error in errors.items() if isinstance(error, TooLarge)]:
+            _warn_too_large(errors[too_large[0]])
+            self.delete_many(too_large)
+        return [key for key in values if key in errors]
 
-    def add(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
+    def add(self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
 
         Args:
             key: The cache key.
             value: The value to store.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
+            is_pickle: Whether the value is a pickle. Unpickling ignores trailing bytes, so a random tag is appended.
+                The tag lets this call recognise its own write after a lost reply.
 
         Returns:
             Whether the value was stored.
-        """
 
-        def first(found: bytes | None) -> bytes:
-            if found is not None:
+        Raises:
+            RequestTimeout: The outcome is unknown.
+        """
+        if ttl_ms == 0:
+            return self.get(key) is None
+        if is_pickle:
+            value += os.urandom(_TAG_BYTES)
+        current: list[bytes] = []
+        is_sent = False
+
+        def first(found: list[bytes]) -> bytes:
+            nonlocal current, is_sent
+            current = found
+            if found:
                 raise Present
+            is_sent = True
             return value
 
+        def attempt() -> bool:
+            try:
+                self._client.modify(self._stored_key(key), first, ttl_ms=ttl_ms)
+            except Present:
+                return False
+            except TooLarge as error:
+                _warn_too_large(error)
+                return False
+            return True
+
         try:
-            _retry_on_timeout(lambda: self.modify(key, first, ttl_ms))
-        except Present:
-            return False
-        return True
+            return attempt()
+        except RequestTimeout as timeout:
+            may_be_applied = is_sent
+            if _retry(attempt, timeout):
+                return True
+            if not may_be_applied or value not in current:
+                return False
+            if is_pickle:
+                return True
+            # Another caller may have added an equal value.
+            raise
 
     def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
         """Replace a value with the result of ``change``.
@@ -133,7 +192,7 @@ class ExpiringValues:
             change: A function that receives the current value, or None if there is none, and returns the new value.
             ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
         """
-        self._client.modify(self._prefix + key, lambda found: change(found[0] if found else None), ttl_ms=ttl_ms)
+        self._client.modify(self._stored_key(key), lambda found: change(found[0] if found else None), ttl_ms=ttl_ms)
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
         """Set a value's TTL, counted from now.
@@ -145,6 +204,9 @@ class ExpiringValues:
         Returns:
             Whether the key was cached.
         """
+        if ttl_ms == 0:
+            return self.delete(key)
+        new_ttl_ms = ttl_ms or FOR_EVER_MS
 
         def same(found: bytes | None) -> bytes:
             if found is None:
@@ -152,7 +214,12 @@ class ExpiringValues:
             return found
 
         try:
-            self.modify(key, same, ttl_ms or FOR_EVER_MS)
+            return _retry_on_timeout(lambda: self._client.touch(self._stored_key(key), new_ttl_ms))
+        except Siblings:
+            pass
+        # The key has siblings, so keep only the one that readers get.
+        try:
+            self.modify(key, same, new_ttl_ms)
         except Missing:
             return False
         return True
@@ -164,11 +231,25 @@ class ExpiringValues:
             key: The cache key.
 
         Returns:
-            Whether the key was cached.
+            Whether the key was cached. In a CP keyspace, only one of several concurrent calls returns True.
         """
-        found = self.get(key)
+        stored_key = self._stored_key(key)
+        found = self._client.get(stored_key)
+        for _ in range(_DELETE_ATTEMPTS):
+            if found.rev is None:
+                break
+            if not found.values:
+                return False
+            try:
+                self._client.cas(stored_key, None, rev=found.rev)
+            except Conflict:
+                found = self._client.get(stored_key)
+            except RequestTimeout:
+                break
+            else:
+                return True
         self.delete_many([key])
-        return found is not None
+        return bool(found.values)
 
     def delete_many(self, keys: Iterable[str]) -> None:
         """Delete several values.
@@ -176,23 +257,64 @@ class ExpiringValues:
         Args:
             keys: The cache keys.
         """
-        whole = self._prefixed(keys)
-        _retry_on_timeout(lambda: self._client.delete_many(whole, raise_on_error=True))
+        stored_keys = self._stored_keys(keys)
+        _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
 
     def clear(self) -> None:
         """Delete all values whose keys start with the prefix."""
-        self._client.delete_many([entry.key for entry in self._client.scan(self._prefix)], raise_on_error=True)
+        stored_keys = [entry.key for entry in self._client.scan(self._prefix())]
+        _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
 
-    def _prefixed(self, keys: Iterable[str]) -> list[str]:
-        return [self._prefix + key for key in keys]
+    def _put_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> dict[str, ClientError]:
+        """Store the values, and return the error of each key that failed."""
+        items = [(self._stored_key(key), value) for key, value in values.items()]
+        outcomes = zip(values, self._client.put_many(items, ttl_ms=ttl_ms, raise_on_error=False), strict=True)
+        return {key: outcome for key, outcome in outcomes if isinstance(outcome, ClientError)}
+
+    def _stored_keys(self, keys: Iterable[str]) -> list[bytes]:
+        return list(map(self._stored_key, keys))
+
+    def _stored_key(self, key: str) -> bytes:
+        """Return the key with its prefix. If the result is too long, a hash replaces its end."""
+        full = f"{self._prefix()}{key}".encode()
+        if len(full) <= _KEY_BYTES:
+            return full
+        suffix = _HASH_SEPARATOR + sha256(full).hexdigest().encode()
+        return full[: _KEY_BYTES - len(suffix)] + suffix
+
+
+def to_ttl_ms(seconds: float) -> int:
+    """Convert a timeout to a TTL that a request can carry.
+
+    Args:
+        seconds: The timeout in seconds.
+
+    Returns:
+        The TTL in milliseconds. It is 0 if the timeout is not positive.
+    """
+    return int(min(max(0, seconds * 1000), FOR_EVER_MS))
+
+
+def _warn_too_large(error: ClientError) -> None:
+    logger.warning("a value was not cached because it is too large: %s", error)
 
 
 def _retry_on_timeout(write: Callable[[], Result]) -> Result:
     """Call ``write``, and retry once after a timeout, which usually means that a node failed during the write."""
     try:
         return write()
-    except RequestTimeout:
+    except RequestTimeout as timeout:
+        return _retry(write, timeout)
+
+
+def _retry(write: Callable[[], Result], timeout: RequestTimeout) -> Result:
+    """Repeat a write. If it fails again, raise ``timeout``, because the first attempt may have been applied."""
+    try:
         return write()
+    except TooLarge:
+        raise
+    except ClientError as error:
+        raise timeout from error
 
 
 def _value(reply: GetReply | ClientError) -> bytes | None:

@@ -6,7 +6,7 @@ from time import sleep
 
 import pytest
 
-from kvbus import Client, TooLarge
+from kvbus import Client
 from tests.live.local_cluster import LocalCluster
 
 pytest.importorskip("django")
@@ -85,14 +85,6 @@ def test_versions_and_prefixes_are_isolated_but_cleared_together(
         cache.clear()
         assert client.get("no cache").value == b"stays"
     assert (cache.get("key", version=2), other.get("key")) == (None, None)
-
-
-def test_oversized_value_removes_the_old_value(cache: KvbusCache) -> None:
-    cache.set("page", "old")
-    with pytest.raises(TooLarge, match="value_bytes"):
-        cache.set("page", "x" * 20_000)
-    assert cache.get("page") is None
-    assert cache.set_many({"page": "x" * 20_000, "small": 1}) == ["page"]
 
 
 def test_threads_share_a_client(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
