@@ -168,7 +168,7 @@ def _connects(address: str) -> bool | None:
             socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS).close()
         except ConnectionRefusedError:
             found.append(False)
-        except (OSError, OverflowError):
+        except (OSError, OverflowError, UnicodeError):
             return
         else:
             found.append(True)

@@ -229,7 +229,7 @@ def incr(
     with report_errors(output), connected(folder, connect, ks) as link:
         number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
     if output is Output.JSON:
-        print_json({"key": key, "number": number})
+        print_json({"key": bytes_for_json(_bytes(key)), "number": number})
     else:
         say(str(number))
 

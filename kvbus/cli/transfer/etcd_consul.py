@@ -24,6 +24,20 @@ _Fields = dict[str, object]
 Note = Callable[[str], None]
 
 
+class EmptyValues(BadRecord):
+    """An etcd export without values. Its values are all empty, or ``--keys-only`` omitted them.
+
+    The file does not show which is the case. Loading a keys-only export would overwrite values with empty ones.
+    """
+
+    def __init__(self, records: list[Record | BadRecord]) -> None:
+        super().__init__(
+            "no key here has a value, as with etcdctl get --keys-only; export without that option, "
+            "or pass --empty-values if all values are empty"
+        )
+        self.records = records
+
+
 def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
     """Return the records in an etcd or Consul object, or None if the object has neither format.
 
@@ -36,7 +50,7 @@ def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRe
         return iter([_etcd_entry(fields, note)])
     if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY:
         note("reading the file as a Consul export with Base64 values")
-        return iter([_consul_entry(fields)])
+        return iter([_consul_entry(fields, note)])
     return None
 
 
@@ -50,10 +64,9 @@ def _by_plain_names(found: object) -> _Fields:
 def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:
     entries = [_by_plain_names(entry) for entry in cast("list[object]", reply.get("kvs") or [])]
     if entries and not any("value" in entry for entry in entries):
-        yield BadRecord("no key here has a value, as with etcdctl get --keys-only; export without that option")
-        return
-    for entry in entries:
-        yield _etcd_entry(entry, note)
+        yield EmptyValues([_etcd_entry(entry, note) for entry in entries])
+    else:
+        yield from (_etcd_entry(entry, note) for entry in entries)
     if reply.get("more") is True:
         yield BadRecord(
             f"etcd had {reply.get('count')} keys, but the file has only {len(entries)}; export without --limit"
@@ -72,8 +85,12 @@ def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
     return Record(key, (Version(value, None),))
 
 
-def _consul_entry(entry: _Fields) -> Record | BadRecord:
+def _consul_entry(entry: _Fields, note: Note) -> Record | BadRecord:
     """Parse one Consul entry, whose key is plain text."""
+    if entry["flags"] not in ("0", None):
+        note("some keys have Consul flags, which are not imported; store them in the values if you need them")
+    if entry.get("session"):
+        note("some keys are locked by Consul sessions, which are not imported; without --ttl-ms, they never expire")
     try:
         key = key_of(entry["key"])
         return Record(key, (Version(bytes_of(entry["value"] or "", f"the value of {readable(key)}"), None),))

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import cast
 
 from kvbus.cli.transfer.csv_tables import Columns, Entry, header_in, rows
-from kvbus.cli.transfer.etcd_consul import Note, exported
+from kvbus.cli.transfer.etcd_consul import EmptyValues, Note, exported
 from kvbus.cli.transfer.records import (
     FIELDS,
     KNOWN,
@@ -35,8 +35,12 @@ _ANY_TABLE = Columns()
 _BETWEEN = re.compile(r"[\s,\[\]]*")
 
 
-def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = lambda _: None) -> Iterator[Entry]:
+def entries(
+    source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = lambda _: None, *, empty_values: bool = False
+) -> Iterator[Entry]:
     """Detect the file's format and yield its entries. ``note`` receives notices for the user.
+
+    If ``empty_values`` is true, an etcd export without values yields empty values instead of an error.
 
     Raises:
         ConfigError: The format is not recognised.
@@ -45,7 +49,10 @@ def entries(source: Iterable[str], columns: Columns = _ANY_TABLE, note: Note = l
     number = 0
     try:
         for number, record in _entries(lines, columns, note):
-            yield number, record
+            if empty_values and isinstance(record, EmptyValues):
+                yield from ((number, each) for each in record.records)
+            else:
+                yield number, record
     except (EOFError, OSError, UnicodeError, zlib.error) as error:
         yield number + 1, BadRecord(f"the file is corrupt from this line on ({error})")
 

@@ -91,6 +91,9 @@ def load(
             rich_help_panel=_TABLES,
         ),
     ] = None,
+    empty_values: Annotated[
+        bool, typer.Option("--empty-values", help="Load an etcd export in which every value is empty.")
+    ] = False,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, or an etcd or Consul export.
 
@@ -113,7 +116,7 @@ def load(
         try:
             # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
             text = opened_text(source, encoding)
-            found = entries(text, Columns(key, value, skip_others), _note)
+            found = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
             with _progress(source) as advance:
                 while not tally.stopped and (chunk := list(islice(found, _CHUNK_RECORDS))):
                     store.write_chunk(chunk)

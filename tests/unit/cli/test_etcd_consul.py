@@ -47,3 +47,20 @@ def test_an_export_of_consul_is_loaded(indent: str | None) -> None:
     assert found[:2] == [STORED[0], Record(b"shop/", (Version(b"", None),))]
     assert "the value of bad is not Base64" in str(found[2])
     assert "Consul" in notes[0]
+
+
+def test_etcd_export_with_only_empty_values_needs_an_option() -> None:
+    text = json.dumps({"header": HEADER, "kvs": [EMPTY], "more": True, "count": 2})
+    assert "--empty-values" in str(read(text)[0][0])
+    record, problem = (entry for _, entry in entries([text], empty_values=True))
+    assert record == STORED[1]
+    assert "--limit" in str(problem)
+
+
+@pytest.mark.parametrize(
+    ("fields", "dropped"), [({}, []), ({"Flags": 42}, ["flags"]), ({"Session": "a"}, ["sessions"])]
+)
+def test_dropped_consul_metadata_is_reported(fields, dropped) -> None:
+    found, notes = read(json.dumps([{"Key": "cart", "Flags": 0, "Value": "YXBwbGU=", **fields}]))
+    assert found == STORED[:1]
+    assert [word for word in ("flags", "sessions") if word in " ".join(notes)] == dropped
