@@ -1,4 +1,4 @@
-"""The artifacts of one run: its plan, history and event log, as human-readable files."""
+"""The files that describe one run: its plan (the fault schedule), its client history and its event log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Campaigns, which run many seeds in parallel and report the verdicts of each seed."""
+"""Campaigns. A campaign runs one simulation per seed, in parallel, and reports each seed's check results."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ Row = Mapping[str, object]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Campaign:
-    """The parameters of a campaign. If ``theme`` is None, each seed selects its own theme."""
+    """The parameters of a campaign.
+
+    ``theme`` names the group of faults to inject, such as ``crashes``. If it is None, each seed selects its own theme.
+    """
 
     mode: str
     seeds: Sequence[int]
@@ -45,11 +48,11 @@ class Campaign:
 
     @property
     def is_swarm(self) -> bool:
-        """Whether each seed draws its own modes and cluster size, so that ``mode`` and ``nodes`` do not apply."""
+        """True if each seed generates its own modes and cluster size. ``mode`` and ``nodes`` are then ignored."""
         return self.theme == SWARM
 
     def plan(self, seed: int) -> Plan:
-        """Return the plan of one seed."""
+        """Return one seed's plan, which describes the cluster, the workload and the fault schedule."""
         if self.is_swarm:
             return draw_swarm_plan(seed, self.seconds)
         return draw_plan(seed, mode=self.mode, nodes=self.nodes, seconds=self.seconds, theme=self.theme)
@@ -63,7 +66,7 @@ class Campaign:
 def run_campaign(
     campaign: Campaign, *, jobs: int, done: Mapping[int, Row], goes_on: Callable[[], bool]
 ) -> Iterator[Row]:
-    """Run the seeds that are not in ``done``, and yield their rows in completion order.
+    """Run the seeds that are not in ``done``, and yield one result row per seed, in completion order.
 
     No further seed is started once ``goes_on`` returns False.
     """

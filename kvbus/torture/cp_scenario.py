@@ -26,7 +26,10 @@ _REPAIR_SECONDS = 10.0
 
 
 class MajorityRecorder(AvailabilityRecorder):
-    """A recorder that requires an answer once a majority of the key's Raft group has been stable for long enough."""
+    """A recorder for CP runs.
+
+    It requires an answer once a majority of the key's Raft group has been stable for long enough.
+    """
 
     def relevant_nodes(self, key: str) -> list[str]:
         """Return the members of the key's Raft group, including witnesses."""

@@ -26,7 +26,7 @@ _STEADY_SECONDS = 2.5
 class FaultInjector:
     """Applies faults to a simulated cluster. An inapplicable fault, such as starting a running node, has no effect.
 
-    ``refused_starts`` lists the nodes that failed to recover from their disks, with the reasons.
+    ``recovery_failures`` lists the nodes that failed to recover from their disks, with the reasons.
     """
 
     def __init__(self, world: World, names: Sequence[str] | None = None) -> None:

@@ -1,7 +1,9 @@
-"""The nemesis, which generates fault schedules from a seed. See :class:`kvbus.torture.plan.Plan` for the format.
+"""The nemesis (Jepsen's term), which generates fault schedules from a seed.
 
-Fault periods end at least one second before the workload does, although a restart may follow shortly after a period.
-The run itself removes the faults that remain at its end.
+See :class:`kvbus.torture.plan.Plan` for the format. A *theme* is a named group of faults, such as ``crashes``.
+
+Faults occur in periods. Each period ends at least one second before the workload ends, but a node may restart shortly
+after a period. Any faults that remain at the end of the workload are removed by the run, not by the schedule.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class Nemesis:
                 yield Fault(rounded(end + rng.uniform(0.0, 0.5)), "start", {"node": name})
 
     def bad_lines(self) -> Iterator[Fault]:
-        """Delay messages and drop, duplicate or reorder up to 30 % of them, or clog links completely."""
+        """Delay messages and drop, duplicate or reorder up to 30 % of them, or hold back all messages on a link."""
         rng = self._rng
         for begin, end in self._fault_periods(1.0, 6.0):
             ways = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
@@ -105,9 +107,10 @@ class Nemesis:
     def disks(self) -> Iterator[Fault]:
         """Fill disks, slow them down, or make their fsyncs fail so that the node must exit.
 
-        After a full disk has space again, the node keeps running, is stopped cleanly or is killed. A node may also be
-        killed during a slow fsync. Its unsynced writes must then become durable before the power failure that follows
-        the restart.
+        After a full disk has space again, the node keeps running, is stopped cleanly or is killed.
+
+        A node may also be killed during a slow fsync, restart, and then lose power. The restarted node must have made
+        its unsynced writes durable before the power fails.
         """
         rng = self._rng
         for begin, end in self._fault_periods(0.5, 4.0):
@@ -132,8 +135,8 @@ class Nemesis:
     def lost_disks(self) -> Iterator[Fault]:
         """Restart nodes from an empty disk or an old backup, sometimes during a network partition.
 
-        A disk is replaced only after the previous node is ready. The other nodes keep their disks, so no data may be
-        lost.
+        Disks are replaced one at a time, each after the node with the previously replaced disk is ready. The other
+        nodes keep their disks, so the cluster must not lose any data.
         """
         rng = self._rng
         for name in self._names:
@@ -164,7 +167,7 @@ class Nemesis:
                 yield Fault(end, "join", {"node": name})
 
     def workers(self) -> Iterator[Fault]:
-        """Force flushes and compactions, and kill the worker or crash the node while they run."""
+        """Force flushes and compactions. While they run, kill the node's background worker or crash the node."""
         rng = self._rng
         for begin, end in self._fault_periods(0.3, 2.0):
             for name in rng.sample(self._names, rng.choice([1, 2])):
@@ -282,7 +285,7 @@ _PARTITIONS, _RAFT_GROUPS = 4, 2
 
 
 def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 20.0, theme: str | None = None) -> Plan:
-    """Generate the plan for ``seed``. If ``theme`` is None, the seed selects the theme."""
+    """Generate the plan for ``seed``. ``theme`` names the group of faults. If it is None, the seed selects one."""
     themes = [name for name in THEMES if mode == "cp" or name not in ONLY_CP]
     chosen = theme or themes[seed % len(themes)]
     rng = Random(f"plan {seed} {mode} {nodes} {chosen}")

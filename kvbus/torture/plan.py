@@ -1,4 +1,7 @@
-"""Plans, which describe a run as plain data that can be generated from a seed, saved as JSON, shrunk and replayed."""
+"""Plans. A plan describes one simulated run as plain data: the cluster, the workload and the fault schedule.
+
+A plan can be generated from a seed, saved as JSON, reduced to a smaller failing plan, and replayed.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,7 @@ class Plan:
 
     @property
     def duplicates_messages(self) -> bool:
-        """Whether messages may arrive twice, which no real link does. A client's put can then create two versions."""
+        """True if messages may arrive twice, which never happens on a real link. A put can then create two versions."""
         return any(fault.params.get("duplicate") for fault in self.faults)
 
     def site_layout(self) -> Sites | None:
@@ -177,7 +180,7 @@ def _validate(plan: Plan) -> None:
         ConfigError: A value is invalid. The message identifies the field or the fault.
     """
     _check_swarm(plan)
-    # A swarm cluster may grow into its replication factor.
+    # In a swarm plan, the replication factor may exceed the initial number of nodes, because nodes can join later.
     most = 100 if plan.theme == SWARM else plan.nodes
     if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= most and plan.keys and plan.rate and plan.seconds):
         raise ConfigError("a plan has 1 to 100 nodes, 1 to nodes replicas, and keys, a rate and seconds above 0")

@@ -46,7 +46,8 @@ _EXPECTED_ERRORS = (
     "overloaded",
     "too_many_siblings",
 )
-# An add consists of a read and a write. After each deadline, the client waits briefly for the node's own reply.
+# Adding an element to a set takes a read and a write. After the deadline of each, the client waits briefly for the
+# node's own reply.
 _LATEST_ANSWER_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 
 GAPS: Mapping[str, Mapping[str, str]] = {}
@@ -65,7 +66,7 @@ class Result:
     history: History
 
     def failed(self) -> list[Verdict]:
-        """Return the verdicts that did not pass, except for the known gaps of the mode."""
+        """Return the verdicts that did not pass. Omit known gaps, which are guarantees that the mode does not offer."""
         gaps = GAPS.get(self.plan.mode, {})
         return [verdict for verdict in self.verdicts if not verdict.passed and verdict.checker not in gaps]
 
@@ -101,7 +102,7 @@ def _keyspace(plan: Plan) -> Keyspace:
 
 
 def _limits(plan: Plan) -> Limits:
-    # If a put arrives twice, the duplicate may be refused, and its reply would claim that nothing was stored.
+    # If a put arrives twice, the duplicate may be rejected. The rejection would wrongly claim that nothing was stored.
     return Limits() if plan.duplicates_messages else Limits(siblings=_SIBLINGS)
 
 
@@ -177,7 +178,9 @@ class _ApScenario:
         )
 
     def _quorum_history(self) -> History:
-        """Return the operations whose quorums overlapped, because they were strict or the reply was not degraded."""
+        """Return the operations whose read and write quorums overlap: those with a strict quorum or no
+        degraded reply.
+        """
         operations = self.recorder.history().operations[: self._played]
         removed = {each.element for each in operations if each.op == "remove"}
         return History(

@@ -20,11 +20,12 @@ _WRITES = ("put", "add")
 class AvailabilityRecorder(Recorder):
     """A recorder that also tracks which operations the cluster was required to answer.
 
-    An operation is required only if its node and the key's owners were in the same steady state from its start to its
-    end. A read also needs a working link from its node to an owner. An operation with a strict quorum needs working
-    links between all of these nodes.
+    An answer is required only if the contacted node and the key's owners stayed in the same steady state throughout the
+    operation. For a read, that node also needs a working link to an owner. For an operation with a strict quorum, all
+    links between these nodes must work.
 
-    Final reads are exempt. So are operations that wait behind an earlier operation of the same client on the same key.
+    No answer is required for the final reads at the end of a run. Nor is one required for an operation that waits
+    behind an earlier operation of the same client on the same key.
     """
 
     def __init__(self, world: World, trouble: FaultInjector, header: Mapping[str, object]) -> None:

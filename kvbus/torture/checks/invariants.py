@@ -1,4 +1,4 @@
-"""Invariants of every mode and workload: nodes restart, errors are expected ones, and all operations complete."""
+"""Invariants of every mode and workload: nodes can restart, only expected errors occur, and operations complete."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Ledger:
     def record_read(
         self, key: str, values: Sequence[bytes], elements: Iterable[str], *, is_final: bool = False
     ) -> None:
-        """Record the result of a read. A final read is one of all replicas, made after the cluster has recovered."""
+        """Record the result of a read. A final read queries all replicas after the cluster has recovered."""
         _add(self._final_elements if is_final else self._shown, key, elements)
         if is_final:
             _add(self._final_values, key, map(bytes.decode, values))
@@ -40,8 +40,9 @@ class Ledger:
     def verdicts(self, *, doubled: bool) -> tuple[Verdict, Verdict]:
         """Check that elements are durable once they have been read, and that replaced values are gone.
 
-        The second check is skipped if messages are ``doubled``. A value may then have a second version that the
-        replacing client never saw. See :attr:`kvbus.torture.plan.Plan.duplicates_messages`.
+        ``doubled`` is True if the network may deliver a message twice. The second check is then skipped, because a
+        value may have a second version that the replacing client never saw. See
+        :attr:`kvbus.torture.plan.Plan.duplicates_messages`.
         """
         vanished = [
             f"{key}: a read returned {element}, but the element was later lost"

@@ -22,7 +22,7 @@ class _RaftMode(Protocol):
 
 
 class RaftInvariants:
-    """Detects terms with two leaders, and followers whose logs end before their match index on the leader."""
+    """Detects a term with two leaders, and a follower that lacks entries which its leader counts as replicated."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -45,8 +45,8 @@ class RaftInvariants:
                     self._doubled.append(f"group {number}, term {term}: both {first} and {name} lead")
                 for peer, follower in group.lead.followers.items():
                     replica = groups.get(name_of(peer), {}).get(number)
-                    # A replica that has lost entries announces this with a higher learner number, which its leader may
-                    # not have received yet.
+                    # A replica that has lost entries announces the loss by raising ``log.learner``. Skip the replica
+                    # until its leader has received the new number.
                     if replica is None or replica.log.learner > follower.start:
                         continue
                     self._counted += 1

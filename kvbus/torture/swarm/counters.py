@@ -20,7 +20,7 @@ class Counters:
     def __init__(self, session: Session, rng: Random, *, has_ttls: bool) -> None:
         self._session, self._rng = session, rng
         self._keys = (_LASTING, _EXPIRING) if has_ttls else (_LASTING,)
-        # By id: the counter's key, and the numbers in all replies.
+        # One entry per increment, indexed by its id: the counter's key, and the values that its replies returned.
         self._increments: list[tuple[bytes, list[int]]] = []
         self._final: int | None = None
 

@@ -1,4 +1,4 @@
-"""Draws the plan of a swarm seed: the cluster, the workloads, the admin commands and the faults."""
+"""Generates the plan of a swarm run from a seed: the cluster, the workloads, the admin commands and the faults."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
 
 
 def _layout(rng: Random, nodes: int) -> str:
-    """Return the data centres of one cluster in three, and an empty string for the others."""
+    """Return a random layout of data centres for about a third of the clusters, and "" for the others."""
     if nodes < 3 or rng.random() < 0.67:
         return ""
     witnesses = rng.choice((0, 1))
@@ -53,7 +53,7 @@ def _layout(rng: Random, nodes: int) -> str:
 
 
 class SwarmNemesis(Nemesis):
-    """Adds admin commands and faults that destroy data to the faults of the other themes."""
+    """A fault generator that extends :class:`Nemesis` with admin commands and with faults that destroy data."""
 
     def __init__(self, rng: Random, plan: Plan) -> None:
         super().__init__(rng, plan.names(), plan.seconds, plan.site_layout())
@@ -96,7 +96,10 @@ class SwarmNemesis(Nemesis):
             yield Fault(restored, "restore_disk", {"node": name})
 
     def corrupt_tables(self) -> Iterator[Fault]:
-        """Corrupt the tables of one node. A restart clears its caches, and an operator may decommission it."""
+        """Corrupt the tables of one node.
+
+        The node may then be restarted, which clears its caches, or decommissioned.
+        """
         rng = self._rng
         name = rng.choice(self._founders)
         for at in self._some_instants(3):

@@ -36,7 +36,7 @@ class Items:
         self._count = 0
         self._keys: list[str] = []
         self._deletable: list[str] = []
-        # The recorder's numbers of the operations that did not require a quorum.
+        # The operations that did not require a quorum, identified by the numbers that the recorder gave them.
         self._weak: set[int] = set()
         self._actions: list[Callable[[], None]] = [self._put, self._get]
         self._actions += [self._delete] * ("deletes" in workloads) + [self._put_expiring] * self._has_ttls
@@ -90,7 +90,7 @@ class Items:
         return verdicts
 
     def _as_promised(self, number: int, operation: Operation, losses: Losses) -> Operation:
-        """Turn an acknowledged AP write into one with an unknown outcome if a fault was allowed to destroy it."""
+        """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""
         if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
             return operation
         safe_after = max(
@@ -171,7 +171,7 @@ class Items:
         return {"cl": "quorum"} if self._is_ap else {}
 
     def _draw_quorum(self, number: int) -> Fields:
-        """Require a quorum for two AP operations in three. The others use the settings of the keyspace."""
+        """Require a quorum for two thirds of the AP operations. The others use the settings of the keyspace."""
         if self._is_ap and self._rng.random() < 1 / 3:
             self._weak.add(number)
             return {}

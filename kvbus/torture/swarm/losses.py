@@ -15,26 +15,29 @@ _REPAIR_SECONDS = 6.0
 class Losses:
     """The replicas that were destroyed and have not been rebuilt yet.
 
-    Every write at quorum survives the loss of one replica at a time. Three timestamps limit the checks:
+    A write that reached its quorum survives the loss of one replica at a time. Other losses can be legitimate, so the
+    checks exempt some operations that started before the following times.
 
     Attributes:
-        weak_writes_after: AP writes below quorum that started earlier may have had their only replica destroyed.
-        ap_writes_after: AP writes that started earlier may have lost two replicas at once.
-        ap_deletes_after: AP deletes that started earlier may be undone by a restored backup or a lost log tail.
+        weak_writes_after: An AP write without a quorum that started before this time may have lost its only replica.
+        ap_writes_after: Any AP write that started before this time may have lost two replicas at once.
+        ap_deletes_after: An AP delete that started before this time may have been undone by a restored backup or a
+            truncated log.
     """
 
     def __init__(self, world: World, trouble: FaultInjector) -> None:
         self._world = world
         self._injector = trouble
-        # By node name: a function that reports whether the cluster has recovered from the loss.
+        # Maps the name of each node that has lost data to a function that returns True once the loss is repaired.
         self._pending: dict[str, Callable[[], bool]] = {}
         self._disturbed_at: dict[str, float] = {}
-        # Each member's latest /readyz result. A new Raft member may still lack data when its move has ended.
+        # Maps each member to whether its latest /readyz result reported missing data. This is needed because a new
+        # member of a Raft group may still lack data after rebalancing has finished.
         self._lacks_data: dict[str, bool] = {}
         self.weak_writes_after = self.ap_writes_after = self.ap_deletes_after = -inf
 
     def poll(self) -> None:
-        """Record which members are disturbed now, and forget the losses that have been repaired."""
+        """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
         for name in self._world.members():
             process = self._world.processes.get(name)
             if process is not None and process.is_up and not process.node.starting:
@@ -51,7 +54,7 @@ class Losses:
         """Return whether every partition and the topology would survive if the node lost its data."""
         document = self._world.topology.state
         if document.voters() == [document.named(name)] and not self._world.is_agreed():
-            # In a cluster of two, one member decides topology changes alone and may have their only record.
+            # In a cluster of two, one member decides topology changes alone. It may hold the only record of a change.
             return False
         for partition, owners in enumerate(document.owners):
             move = document.moves.get(partition)
@@ -62,7 +65,7 @@ class Losses:
         return not any(other != name for other in self._pending) and not any(map(self._lacks_data.get, others))
 
     def add(self, name: str, is_repaired: Callable[[], bool]) -> None:
-        """Record that the node has lost data, until ``is_repaired`` returns True."""
+        """Record that the node has lost data. The loss stays pending until ``is_repaired`` returns True."""
         earlier = self._pending.get(name, lambda: True)
         self._pending[name] = lambda: earlier() and is_repaired()
         self.weak_writes_after = self._world.timeline.now

@@ -1,7 +1,9 @@
 """The simulated operator, who runs admin commands and replaces data directories as the manual describes.
 
-The operator replaces the next directory as soon as the previous node reports that it is ready, and never passes
-``--force``. The cluster itself has to refuse a command that would lose acknowledged CP writes.
+The operator replaces data directories one at a time, and waits only until each node reports that it is ready.
+
+The operator never passes ``--force``. The cluster itself has to refuse a command that would lose acknowledged CP
+writes.
 """
 
 from __future__ import annotations
@@ -138,7 +140,8 @@ class Operator:
         process = self._world.processes[name]
         if process.is_up:
             if not process.topology.state.entries[process.index].is_gone:
-                # A force-removed node that has not learnt of its removal has accepted writes until now.
+                # This node never learnt that it was force-removed, so it kept accepting writes. Those that did not
+                # reach a quorum may be lost.
                 self.losses.weak_writes_after = self._world.timeline.now
             self._world.kill(name)
 
@@ -169,7 +172,7 @@ class Operator:
         self._world.join(name, done, via=via, refused=partial(self._join_again, name, via))
 
     def _join_again(self, name: str, via: str) -> None:
-        """Repeat a refused join of a member whose directory was emptied, as its service manager would."""
+        """Retry after a delay, as systemd would, when a member with an emptied data directory has failed to join."""
 
         def again() -> None:
             self._joining.discard(name)
@@ -186,7 +189,11 @@ class Operator:
         self._world.change_members("admin.leave", fields, done, via=via, refused=done)
 
     def _force_remove(self, name: str, via: str) -> bool:
-        """Force-remove a member, even while another one rebuilds. Only damage that no node can see defers this."""
+        """Force-remove a member, even while another member is being rebuilt.
+
+        Return False, which postpones the removal, if another node has corrupt tables or a truncated log. The cluster
+        may be unaware of such damage.
+        """
         world, losses = self._world, self.losses
         if not self._is_managed(name):
             return True
@@ -249,7 +256,11 @@ class Operator:
         self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _knows_a_member(self, name: str, known: list[NodeIndex]) -> bool:
-        """Return whether ``known`` includes a current member other than the node. Otherwise it needs ``join``."""
+        """Return whether the nodes in ``known`` include a current member other than ``name``.
+
+        If they do not, the node must be started with the ``join`` setting. The result is True if there is no other
+        member.
+        """
         topology = self._world.topology
         others = topology.living & ~(1 << topology.index[name])
         return not others or any(others >> node & 1 for node in known)
@@ -262,7 +273,10 @@ class Operator:
         return name not in self._joining and process.is_up and process.node.is_ready()
 
     def _corrupt(self, name: str, position: float) -> bool:
-        """Flip four bytes at ``position``, a fraction of the total size of the node's tables."""
+        """Flip four bytes in the node's tables.
+
+        ``position`` is their offset, as a fraction of the tables' total size.
+        """
         if not self._is_managed(name):
             return True
         process = self._world.processes[name]
@@ -291,10 +305,10 @@ class Operator:
         return True
 
     def _begin_truncation(self, name: str, size_bytes: int) -> bool:
-        """Kill a node, and truncate its log once the other replicas have everything that it acknowledged.
+        """Kill a node, and truncate its log once the other replicas have every write that the node acknowledged.
 
-        No node can detect that a disk has dropped whole synced records. No protocol survives that fault together with
-        a second one, so the truncation waits for an undisturbed cluster.
+        A node cannot detect that its disk has dropped whole synced records. No protocol survives such a loss together
+        with a second fault, so the truncation waits until the cluster has no other faults.
         """
         if not self._is_managed(name) or name in self._truncating:
             return True

@@ -149,7 +149,7 @@ class SwarmScenario:
         for workload in self._workloads:
             workload.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
-        # The watcher keeps sending requests, so the nodes are idle only between two of them.
+        # The watcher keeps sending requests, so the nodes are idle only in the gap between two requests.
         timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
 
     def verdicts(self) -> tuple[Verdict, ...]:
@@ -178,7 +178,7 @@ class SwarmScenario:
             if workload.counters is not None:
                 found.append(workload.counters.verdict())
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
-        # A watcher may have seen an AP write that a fault was allowed to destroy.
+        # A watcher may have seen an AP write that a fault legitimately destroyed later.
         if self._watcher is not None and (self._plan.mode == "cp" or operator.losses.weak_writes_after < 0):
             verdicts.append(self._watcher.verdict())
         return _one_per_checker(verdicts)
@@ -228,7 +228,10 @@ class SwarmScenario:
         return ""
 
     def _is_as_ready_as_expected(self, name: str) -> bool:
-        """Return whether a member is ready, or has a corrupt table that blocks its rebuild until it is replaced."""
+        """Return True if a member is ready, or if a corrupt table blocks the member's rebuild.
+
+        Such a rebuild cannot finish until the operator replaces the data directory.
+        """
         node = self._world.processes[name].node
         is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
         return node.is_ready() or (is_rebuilding and name in self._operator.injector.corrupted)
@@ -270,7 +273,10 @@ def _in_keyspace(keyspace: str, verdict: Verdict) -> Verdict:
 
 
 def _one_per_checker(verdicts: Sequence[Verdict]) -> tuple[Verdict, ...]:
-    """Keep the first failure of each checker, or else its first verdict. Omit checkers that had nothing to check."""
+    """Keep one verdict per checker: its first failure, or its first verdict if it never failed.
+
+    Omit the checkers that had nothing to check.
+    """
     merged: dict[str, Verdict] = {}
     for verdict in verdicts:
         if verdict.ok is None and not verdict.judged:

@@ -24,7 +24,7 @@ _MAX_IN_FLIGHT = 4
 
 
 class RegisterClient:
-    """A register client of one node. Its own random generator and the replies determine its operations."""
+    """A client that uses one node. Its operations depend only on its own random generator and on the replies."""
 
     def __init__(
         self,

@@ -32,9 +32,12 @@ class ScriptOperation(Operation):
 class Runner:
     """Runs a script on one client.
 
-    A script can yield a number of seconds to sleep, an operation whose outcome it then receives, or another script to
-    run concurrently. It can also yield a list of operations, which run concurrently, and then receives the list of
-    their outcomes.
+    A script can yield:
+
+    - A number of seconds to sleep.
+    - An operation. The script resumes with the outcome.
+    - A list of operations, which run concurrently. The script resumes with the list of their outcomes.
+    - Another script, which then runs concurrently.
     """
 
     def __init__(self, timeline: Timeline, shell: ClientShell, script: Script) -> None:

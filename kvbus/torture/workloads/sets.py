@@ -2,9 +2,10 @@
 
 There are four kinds of keys, and the ``set`` model of :mod:`kvbus.testing` checks all of them:
 
-- ``set-…`` keys are shared. A client reads the set or adds an element. An add extends the union of all siblings,
-  extends the client's own last write with the context of its reply, or writes the element blindly. These operations use
-  the keyspace's defaults, so an isolated side of a network partition still answers.
+- ``set-…`` keys are shared. A client reads the set or adds an element. There are three ways to add: write the union
+  of all siblings plus the element, extend the client's own last write by using the context from that write's reply, or
+  write the element without reading first. These operations use the keyspace's default quorums, so an isolated side of a
+  network partition still answers.
 - ``firm-…`` keys are used in the same way, but with strict quorums that make reads see writes (``r`` + ``w`` > N).
 - ``own-…`` keys belong to one client. It puts one element and later deletes it with the context of a read.
   Alternatively, it puts two concurrent elements and deletes the first with the context of that put's reply.
@@ -71,7 +72,7 @@ class SetSettings:
 
 
 class SetClient:
-    """A client of the set workload. Its own random generator and the replies determine its operations."""
+    """A client of the set workload. Its operations depend only on its own random generator and on the replies."""
 
     def __init__(
         self,
@@ -154,7 +155,8 @@ class SetClient:
             return None
         elements = elements_of(found.values)
         self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=found.degraded)
-        # A final read with the keyspace's default R may miss data on another replica. A read of all replicas must not.
+        # A final read with the keyspace's default R may miss data on another replica. A read of all replicas must
+        # return all data.
         if not key.startswith(OWN_KEYS) and (demand or not final):
             self._ledger.record_read(key, found.values, elements, is_final=final)
         return found
@@ -169,7 +171,7 @@ class SetClient:
         yield from self._add_to(key, [], b"")
 
     def _add_after_own_write(self, key: str) -> Script:
-        """Extend the client's own last write, using the context of its reply, which covers no concurrent writes."""
+        """Extend the client's own last write. The context from that write's reply covers no concurrent writes."""
         value, ctx = self._last.pop(key, (b"", b""))
         yield from self._add_to(key, [value] if value else [], ctx)
 
