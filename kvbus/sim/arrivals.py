@@ -1,4 +1,4 @@
-"""The input buffer of a simulated process, which holds events until its next tick."""
+"""The input buffer of a simulated process. It holds events until the next tick (the input of one step)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from kvbus.wire.client_requests import Intake
 
 
 class Arrivals:
-    """The input for the next tick. ``gossip`` alone does not trigger a tick, and ``has_left`` is never reset."""
+    """The input for the node's next tick.
+
+    Buffered ``gossip`` does not trigger a tick by itself. ``is_filling`` is True if a peer has reported that this
+    node's data must be rebuilt. ``has_left`` is True once a peer has reported that this node has left the cluster, and
+    is never reset.
+    """
 
     def __init__(self, intake: Intake) -> None:
         self._intake = intake

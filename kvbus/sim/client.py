@@ -25,7 +25,11 @@ class Port(Protocol):
         ...
 
     def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
-        """Deliver one request to a node. The reply goes to :meth:`ClientShell.take_reply` with the same ``life``."""
+        """Deliver one request to a node.
+
+        ``life`` identifies the current session of the client's connection. The reply is passed to
+        :meth:`ClientShell.take_reply` together with that value.
+        """
         ...
 
 
@@ -71,7 +75,7 @@ class ClientShell:
             self._network.send(connection, False, partial(self._received, address, body))
 
     def look_up_again(self, address: str) -> None:
-        """Resolve ``address`` again and reconnect, because another node may have taken it over."""
+        """Resolve ``address`` again and reconnect, because another node may have taken over the address."""
         if address in self._connections:
             self._network.disconnect(self._connections.pop(address))
             self._link_changed(address, False)

@@ -45,11 +45,11 @@ class MemoryDisk:
         self.on_step: Callable[[], None] = lambda: None
 
     def stamp(self) -> str:
-        """Return the stamp that the test has set in ``stamped``. A crash preserves it."""
+        """Return ``stamped``, the identifier by which a node detects a copied directory. It survives a crash."""
         return self.stamped
 
     def restamp(self) -> str:
-        """Return the stamp that the test has set, without changing it."""
+        """Return ``stamped`` unchanged. Unlike a real disk, this one gets a new stamp only when a test sets it."""
         return self.stamped
 
     def list(self, folder: str = "") -> list[str]:
@@ -166,8 +166,9 @@ class MemoryDisk:
         return self._clone({path: file.crash(rng) for path, file in kept.items()})
 
     def images(self) -> Iterator[MemoryDisk]:
-        """Yield the disk images after a power failure, in every combination of each file's
-        :meth:`MemoryFile.remains`.
+        """Yield the possible disk images after a power failure.
+
+        There is one image for each combination of the file contents that :meth:`MemoryFile.remains` yields.
         """
         choices: list[list[tuple[str, bytes | None]]] = []
         for path in {**self._durable_files, **self.files}:
@@ -179,7 +180,7 @@ class MemoryDisk:
             yield self._clone({path: left for path, left in mixture if left is not None})
 
     def break_off(self, steps: int, act: Callable[[], object]) -> bool:
-        """Run ``act`` and crash it after ``steps`` disk changes. Return whether the crash interrupted it."""
+        """Run ``act``, and simulate a crash after ``steps`` disk changes. Return True if ``act`` was interrupted."""
         left = steps
 
         def count_down() -> None:

@@ -43,8 +43,8 @@ class MemoryFile:
         self._disk = disk
         self._fill_step_bytes = fill_step_bytes
         self.data = bytearray()
-        # The old contents while zeroing is not yet synced, and the number of zeros that the file held when it was
-        # reused.
+        # ``_overwritten`` holds the old contents while ``blank`` has zeroed the file but not yet synced it.
+        # ``_blank_bytes`` is the number of zeros that the file held when it was reused.
         self._overwritten = b""
         self._blank_bytes = 0
         self.synced = 0
@@ -66,7 +66,10 @@ class MemoryFile:
             raise OSError(ENOSPC, "No space left on device")
 
     def begin_sync(self) -> None:
-        """Fail if fsyncs fail. Otherwise do nothing, because any unsynced byte may already survive a power failure."""
+        """Raise an I/O error if the disk is set to fail fsyncs.
+
+        There is nothing else to simulate, because any unsynced byte may already survive a power failure.
+        """
         self._disk.check(self._disk.fail_sync)
 
     def sync(self) -> None:

@@ -11,21 +11,21 @@ from kvbus.wire.peer_frames import Hello
 
 
 class Greetings:
-    """Performs handshakes between ``processes``, which are keyed by node index. ``tell`` logs a node's event."""
+    """Performs handshakes between ``processes``, which are keyed by node index. The callback ``tell`` logs events."""
 
     def __init__(self, processes: Mapping[int, Process], tell: Callable[[str, str], object]) -> None:
         self._processes = processes
         self._log_event = tell
 
     def greet(self, near: NodeIndex, far: NodeIndex) -> bool:
-        """Exchange near's hello and far's welcome, and return whether both were accepted.
+        """Send a hello from the node ``near`` to the node ``far``, and a welcome in reply.
 
-        The network retries if not.
+        Return True if both messages were accepted. Otherwise the network retries the connection.
         """
         greeter, greeted = self._processes[near], self._processes[far]
         if near >= len(greeted.topology.members) and greeter.config.name in greeted.topology.index:
-            # A real node would mistake the sender for an earlier member of the same name and close the link at its
-            # first frame.
+            # The receiver does not know this member yet. A real node would mistake it for an earlier member of the same
+            # name, and would close the link when the first frame arrived.
             return False
         hello = greeter.assembly.handshake.hello_to(greeted.config.name)
         refusal = self._validate_hello(greeted, hello, "hello")
@@ -40,14 +40,15 @@ class Greetings:
         if self._validate_hello(greeter, welcome, "welcome") is not None:
             return False
         if far >= len(greeter.topology.members):
-            # An emptied or restored node does not know this member yet, so a real one would have no link to it.
+            # The sender was emptied or restored and does not know this member yet. A real node would therefore have no
+            # link to the member.
             return False
         greeter.arrivals.peer_epochs.append((far, welcome.epoch))
         greeter.take_welcome(greeted.assembly.handshake.needs_rebuild(hello))
         return True
 
     def _validate_hello(self, judge: Process, hello: Hello, kind: str) -> Refusal | None:
-        """Let ``judge`` validate a peer's hello, and persist the peer's identity if it has changed."""
+        """Let the process ``judge`` validate a peer's hello, and persist the peer's identity if it has changed."""
         handshake = judge.assembly.handshake
         before = handshake.known.get(hello.name)
         refusal = handshake.check_hello(hello)

@@ -82,8 +82,8 @@ class Connection:
         self.far = far
         self.greet = greet
         self.on_change = on_change
-        # ``is_up`` means that the initiator may send. ``life`` identifies the current session, whose messages still
-        # arrive after their sender has exited.
+        # ``is_up`` is True if the initiator may send. ``life`` identifies the current session of this connection.
+        # Messages of the current session still arrive after their sender has exited.
         self.is_up = False
         self.life: object | None = None
         self.lives = 0
@@ -130,11 +130,14 @@ class Network:
         self._distances.update(dict.fromkeys(ways, seconds))
 
     def seat(self, end: int, beside: int | None) -> None:
-        """Put ``end`` on the same side of network partitions as the node ``beside``. None exempts it from them."""
+        """Put the endpoint ``end`` on the same side of every network partition as the node ``beside``.
+
+        If ``beside`` is None, network partitions do not affect the endpoint.
+        """
         self._seats[end] = beside
 
     def send(self, connection: Connection, forth: bool, arrive: Callable[[], object]) -> bool:
-        """Send a message from the near endpoint if ``forth`` is true, and otherwise to it.
+        """Send a message from ``near`` to ``far`` if ``forth`` is true, and from ``far`` to ``near`` otherwise.
 
         Return False if the connection is down. True does not guarantee delivery.
         """
@@ -167,7 +170,10 @@ class Network:
             self._schedule_connect(connection)
 
     def vanish(self, end: int, *, says_goodbye: bool) -> None:
-        """Remove the process at ``end``. Without ``says_goodbye``, its peers notice only through missed heartbeats."""
+        """Remove the process at the endpoint ``end``.
+
+        If ``says_goodbye`` is false, the peers are not notified and detect the loss only through missed heartbeats.
+        """
         self._present.pop(end, None)
         self._paused.pop(end, None)
         for connection in self._connections_of(end):
@@ -198,7 +204,7 @@ class Network:
                 self._start_heartbeat_timeout(connection)
 
     def heal(self) -> None:
-        """Remove all network partitions and rules."""
+        """Remove all network partitions and message faults."""
         self._cut.clear()
         self._rules.clear()
         self._recover(list(self._connections.values()))

@@ -6,8 +6,11 @@ state       left by                          meaning
 down        ``start``                        No process exists. The disk holds the surviving data.
 up          ``stop``, ``kill``, an error     Input triggers ticks. During a commit, input is buffered.
 paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered and the clocks keep running.
-stopping    the last reply, or 5 s           Drains requests, then closes the engine and hands over its lease.
+stopping    the last reply, or 5 s           Drains requests, then closes the engine and saves the epoch lease.
 ==========  ===============================  ==================================================================
+
+A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. The *epoch
+lease* is version numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
 """
 
 from __future__ import annotations
@@ -94,7 +97,8 @@ class Process:
         self._life: object | None = None
         self.is_paused = False
         self.ended_at = 0.0
-        # Added to the wall clock from which a new or restored data directory derives its incarnation.
+        # The offset that is added to the wall clock when a new or restored data directory chooses its incarnation (the
+        # number that distinguishes each start of a node).
         self.waited_ms = 0
 
     @property
@@ -176,7 +180,7 @@ class Process:
             self._exit(says_goodbye=False)
 
     def fall_in_commit(self, *, loses_power: bool) -> None:
-        """Crash the process during its next commit, by a power failure if ``loses_power`` and otherwise by SIGKILL."""
+        """Crash the process during its next commit. The crash is a power failure if ``loses_power``, else SIGKILL."""
         self._crash_in_commit = self.lose_power if loses_power else self.kill
 
     def outlive_commits(self) -> None:
@@ -184,7 +188,7 @@ class Process:
         self._crash_in_commit = None
 
     def stop(self) -> None:
-        """Begin a clean shutdown: finish the requests in flight, close the engine and hand over the lease."""
+        """Begin a clean shutdown: finish the requests in flight, close the engine and save the epoch lease."""
         if self._life is not None and not self.node.stopping:
             self.node.stopping = True
             self._queue_job(STOP_JOB)
@@ -229,7 +233,9 @@ class Process:
             self._process_input()
 
     def take_fence(self, reason: str) -> None:
-        """Report that a peer has fenced this process, because it does not accept it as the member of that name."""
+        """Report that a peer has fenced this process: the peer does not accept it as the member that it claims
+        to be.
+        """
         self.arrivals.fences.append(reason)
         self._process_input()
 
@@ -239,7 +245,7 @@ class Process:
         self._process_input()
 
     def take_welcome(self, fills: bool) -> None:
-        """Report that a peer has accepted this process. ``fills`` means that its data directory needs a rebuild."""
+        """Report that a peer has accepted this process. ``fills`` is True if this node's data must be rebuilt."""
         if self.assembly.handshake.handle_welcome(fills):
             self.remember_peers()
         self.arrivals.is_filling = self.assembly.handshake.filling

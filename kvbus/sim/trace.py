@@ -1,4 +1,4 @@
-"""The trace of a simulation: a hash over the effects of all steps, and a log of the most recent events."""
+"""The trace of a simulation: a hash over the output of every step of every node, and a log of recent events."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class InlineWorker:
 
     @property
     def give_way(self) -> Callable[[], object]:
-        """A no-op, because a simulated job has no concurrent work to yield to."""
+        """Do nothing. A real job calls this to yield the CPU, but nothing runs concurrently with a simulated job."""
         return keep_on
 
     def submit(

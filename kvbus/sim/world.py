@@ -148,9 +148,11 @@ class World:
         self.network.appear(process.index)
 
     def skip_directory_wait(self) -> None:
-        """Let nodes start from an empty or restored data directory without the wait that their peers would demand.
+        """Let nodes start from an empty or restored data directory without waiting.
 
-        Such a node derives its incarnation from the wall clock, which has to pass every incarnation used before.
+        Each start of a node needs a higher incarnation number than all earlier starts, or its peers reject it. A node
+        with such a directory derives the number from the wall clock, so it would normally have to wait for the clock to
+        advance.
         """
         self._waited_ms += _DIRECTORY_WAIT_MS
         for process in self.processes.values():
@@ -346,7 +348,7 @@ class World:
         self.network.rule(self._ends(ways), rule)
 
     def heal(self) -> None:
-        """Remove all network partitions and rules."""
+        """Remove all network partitions and message faults."""
         self.tell("network", "healed")
         self.network.heal()
 
@@ -371,7 +373,8 @@ class World:
         Args:
             *nodes: The nodes to connect to. By default, the client connects to all nodes.
             routing: How the client chooses the node for a request.
-            beside: The node whose side of network partitions the client is on. None exempts the client from them.
+            beside: The node whose side of network partitions the client is on. If it is None, network partitions do
+                not affect the client.
 
         Returns:
             The client's transport, which accepts operations without waiting for their replies.
