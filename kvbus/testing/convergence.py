@@ -26,8 +26,8 @@ def convergence(history: History) -> Verdict:
         history: The history to check. Only final reads that name their node are used.
 
     Returns:
-        The verdict. It is undecided if no key was read from two nodes, or if no difference was found but a node
-            answered none of its final reads of some key.
+        The verdict. It is undecided if no key was read from two nodes. It is also undecided if the values agree but
+            some node did not answer any final read of a key.
     """
     asked: dict[str, FinalReads] = {}
     for each in history.operations:

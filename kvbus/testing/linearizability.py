@@ -22,7 +22,7 @@ from kvbus.testing.wording import counted, listed, quoted, seconds
 DEFAULT_BUDGET: Final = 500_000
 """The maximum number of states that a search visits. Such a search takes up to a minute and up to 200 MB."""
 
-# Locating a violation takes several more searches, and most of them are no longer than the first.
+# Locating a violation takes several more searches. Most of them visit no more states than the initial search did.
 _EXPLAINING_BUDGET = 50_000
 _CHECKER = "linearizable"
 _LAST_STEPS = 8
@@ -126,7 +126,8 @@ def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
             bad = middle
         else:
             good = middle
-    # Window narrowing is fast but misses some violations. Usually a single search confirms the position that it found.
+    # Narrowing the operations' time windows (windows.py) is fast but misses some violations. A single full search
+    # usually confirms the position that the narrowing found.
     order: list[Entry] = []
     good, unsure, middle = 0, bad, bad - 1
     while unsure - good > 1:
@@ -141,7 +142,7 @@ def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
 
 
 def _explain_read(culprit: Operation, operations: list[Operation]) -> list[str]:
-    """Describe the other operations that explain, or fail to explain, the value that ``culprit`` read."""
+    """Describe the other operations that are relevant to the value that the read ``culprit`` returned."""
     if culprit.op != "get" or culprit.found is None:
         return []
     if len(culprit.found) > 1:

@@ -4,11 +4,11 @@ Each key holds a separate set. An available store may return stale data during a
 are checked only for invented elements. Durability is checked on the final reads, which are made after the cluster has
 recovered. The checker reports three anomalies:
 
-- An element is *lost* if a final read that started after its add was acknowledged lacks it, and no remove can have
-  removed it.
-- An element is *resurrected* if a client that had seen it removed it, and a final read that started after the
-  acknowledgement contains it.
-- An element is *invented* if any read contains it, although every add of it either failed or started after the read had
+- *Lost*: An add was acknowledged, but a final read that started later lacks the element. No remove can explain the
+  absence.
+- *Resurrected*: A client saw an element and then removed it. The remove was acknowledged, but a final read that started
+  later contains the element.
+- *Invented*: A read contains an element, but every add of that element either failed or started after the read had
   ended.
 
 An add or remove with an unknown outcome may or may not have been applied, so both results are accepted. A remove has
@@ -50,7 +50,7 @@ def lost_writes(history: History) -> Verdict:
         history: The history to check. Only add, remove and read operations are used.
 
     Returns:
-        The verdict. If no anomaly is found, it is undecided unless every set with an acknowledged add has a successful
+        The verdict. It is undecided if no anomaly is found but some set has an acknowledged add and no successful
             final read.
     """
     sets = {key: _SetHistory(operations) for key, operations in history.by_key(SET_KINDS).items()}
@@ -89,9 +89,9 @@ class _SetHistory:
     """The adds, removes and reads of one key.
 
     Attributes:
-        removers: For each element, the removes that may have removed it, given the elements that they had seen.
+        removers: Maps each element to the removes that had seen the element and may have removed it.
         acknowledged: The elements that have an acknowledged add.
-        removed: The elements that were definitely removed, each with the end time of its first such remove.
+        removed: Maps each element that was definitely removed to the end time of its first definite remove.
         final_reads: The successful final reads.
     """
 

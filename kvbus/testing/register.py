@@ -35,8 +35,8 @@ NONE_DENIED: Final[frozenset[int]] = frozenset()
 class State(NamedTuple):
     """The state of a key between two operations.
 
-    ``value`` is None if the key is absent. If ``known`` is true, ``floor`` is the key's revision. Otherwise the
-    revision is free: it is greater than ``floor`` and is not in ``denied``.
+    ``value`` is None if the key is absent. If ``known`` is true, ``floor`` is the key's revision. Otherwise no client
+    has received the revision yet, and it can be any number above ``floor`` that is not in ``denied``.
     """
 
     value: str | None
@@ -52,7 +52,8 @@ INITIAL: Final = State(None, 0, True, NONE_DENIED)
 class Entry:
     """An operation in the form that the search uses: a time window, a precondition and an effect.
 
-    ``call`` and ``ret`` are ranks in the order of all events of the key, and the operation takes effect between them.
+    All calls and returns of the key's operations are sorted by time, and a *rank* is a position in that order. ``call``
+    and ``ret`` are the ranks of this operation's call and return. The operation takes effect between them.
     An entry that is not ``required`` may or may not have been applied.
 
     ``seen`` is the revision that the operation observed, and ``rev`` is the revision that it wrote. Both are 0 if there

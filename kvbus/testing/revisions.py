@@ -1,4 +1,7 @@
-"""The checker for monotonic revisions. It runs in O(n log n), so it works even where the search is undecided."""
+"""The checker for monotonic revisions.
+
+It runs in O(n log n), so it gives a result even for a history that is too large for the linearizability search.
+"""
 
 from __future__ import annotations
 

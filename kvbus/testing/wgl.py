@@ -1,5 +1,7 @@
 """The Wing-Gong-Lowe (WGL) search for a linearization of one key's operations.
 
+An *entry* is one operation (see register.py). An *unknown write* is a write that may or may not have been applied.
+
 Each step takes an *eligible* entry, which is one that was called before any remaining entry returned. The remaining
 entries form a linked list in call order, so an entry is removed or restored in constant time. Visited pairs of (entries
 taken, key state) are memoized and not explored again. The search is iterative.
@@ -11,10 +13,10 @@ Four rules prune the search. If a legal order exists, each rule preserves at lea
 - *Place unobserved writes before the next write.* An eligible ``idle`` put or delete can move from a later position to
   just before another put or delete. In both positions, its value is overwritten without being observed. Idle writes are
   taken as a group, because no operation can observe their order.
-- *Take equivalent unknown writes in call order.* Neither of two such writes has a return, so the one that was called
-  first can take any position that the other can.
-- *Prefer fewer unknown writes.* If the same required entries have already led to this state with a subset of the
-  unknown writes, every continuation from here was also possible from there.
+- *Take equivalent unknown writes in call order.* An unknown write has no return time. Of two equivalent unknown
+  writes, the earlier one can therefore take any position that the later one can.
+- *Prefer fewer unknown writes.* Skip a state that the search has already reached with the same required entries and a
+  subset of the unknown writes. Every continuation from here was also possible at that earlier visit.
 
 Source: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects" (J. Parallel Distrib. Comput. 17, 1993);
 G. Lowe, "Testing for linearizability" (Concurrency and Computation 29, 2017).
@@ -151,7 +153,11 @@ class _Search:
                     yield self.count + place, then
 
     def is_new(self, tried: dict[tuple[int, int, State], list[int]]) -> bool:
-        """Memoize the current position. Return False if it was reached before with a subset of the unknown writes."""
+        """Memoize the current position, and return whether it still needs to be explored.
+
+        The result is False if the search has already reached this position with a subset of the unknown writes taken
+        now.
+        """
         earlier = tried.setdefault((self.low, self.taken, self.state), [])
         used = self.used
         for mask in earlier:
@@ -191,7 +197,7 @@ def _urgency(choice: _Choice) -> int:
 
 
 def _previous_equivalents(optional: list[Entry]) -> list[int]:
-    """Return, for each unknown write, the index of the previous equivalent write, or -1."""
+    """For each unknown write, return the index of the previous equivalent write, or -1 if there is none."""
     latest: dict[tuple[object, ...], int] = {}
     twins: list[int] = []
     for place, entry in enumerate(optional):

@@ -1,7 +1,10 @@
 """Preprocessing for the linearizability search, which narrows the time windows of one key's operations.
 
-Each rule narrows an entry's window (its call and return ranks) or drops an entry. No rule changes whether a legal order
-exists. If a window becomes empty, the history is not linearizable.
+An *entry* is one operation (see register.py). Its *window* lasts from its call to its return. Both are given as
+*ranks*, which are positions in the time order of all the key's calls and returns.
+
+Each rule narrows an entry's window or drops an entry. No rule changes whether a legal order exists. If a window becomes
+empty, the history is not linearizable.
 
 Rule 1, *unique writer*: If a get returned ``v`` and only one entry can have written ``v``, the get observed that write.
 The write was therefore applied, even if its outcome is unknown. It took effect before the get returned, and the get
@@ -15,10 +18,10 @@ Rule 3, *zones*: A write and the gets that observed it occupy one contiguous spa
 return in this group precedes the latest call, the span covers the whole interval between the two, which is called a
 zone. All other writes, and all gets of other values, are before or after the zone. Two zones cannot overlap.
 
-Rule 4, *unobserved writes*: No operation depends on a write if its value was never read and no cas or conflict can
-depend on its revision or on the key's existence. In a legal order, such a write is last or is followed by an
-unconditional write. It can therefore be dropped if its outcome is unknown. If it was acknowledged, it is marked
-``idle`` (see wgl.py), unless its revision or its cas condition fixes its position.
+Rule 4, *unobserved writes*: A write is unobserved if two conditions hold. Its value was never read, and no cas
+(successful or conflicting) can depend on its revision or on the key's existence. In a legal order, such a write is last
+or is followed by an unconditional write. It can therefore be dropped if its outcome is unknown. If it was acknowledged,
+it is marked ``idle`` (see wgl.py), unless its revision or its cas condition fixes its position.
 
 Rule 5, *unread values*: Values that were never read are indistinguishable, so they are treated as one value.
 
@@ -34,12 +37,13 @@ from typing import NamedTuple
 
 from kvbus.testing.register import OPEN, Entry
 
-# Each rule can enable the others, so they are repeated. The search finds whatever a fourth round would find.
+# Each rule can enable the others, so the rules run for several rounds. Any violation that a fourth round would find is
+# left to the search.
 _ROUNDS = 3
 
 
 class Windows(NamedTuple):
-    """The input of the search: the entries that a legal order must contain and those it may contain, in call order."""
+    """The input of the search: the required entries and the optional entries, both in call order."""
 
     required: list[Entry]
     optional: list[Entry]
@@ -128,7 +132,7 @@ class _Readers:
         self.groups.setdefault(writer, []).append(get)
 
     def narrow(self) -> None:
-        """Limit each write's return to the earliest return of its gets, and each get's call to its write's call."""
+        """Narrow the windows: a write takes effect before any of its gets returns, and a get after its write's call."""
         for writer, gets in self.groups.items():
             writer.ret = min(each.ret for each in (writer, *gets))
             for get in gets:

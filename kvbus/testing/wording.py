@@ -27,7 +27,7 @@ def shortened(words: list[str]) -> str:
 
 
 def details_of(lines: Iterable[str], count: int, shown: int) -> tuple[str, ...]:
-    """Return the first ``shown`` of ``count`` lines and the number omitted. The other lines are not consumed."""
+    """Return the first ``shown`` of ``count`` lines, and the number omitted. The other lines are never generated."""
     first = tuple(islice(lines, shown))
     return (*first, f"and {count - shown:,} more") if count > shown else first
 

@@ -337,7 +337,10 @@ class Cluster(ABC):
 
 
 def _pending_rebalancing(client: BlockingOperations, leaving: str | None = None) -> str:
-    """Describe pending rebalancing, or report that ``leaving`` is still a member. Return "" when both are done."""
+    """Describe any pending rebalancing, or report that the node ``leaving`` is still a member.
+
+    Return an empty string once rebalancing has finished and that node has left.
+    """
     topology = client.topology()
     if moving := cast("Sequence[object]", topology["moving"]):
         return f"{len(moving)} replicas are still to move"

@@ -193,7 +193,10 @@ class RealCluster(Cluster):
         return self._describe_recent_link_loss()
 
     def _describe_recent_link_loss(self) -> str:
-        """Report whether a link was lost recently. A node that was paused needs time to detect its lost links."""
+        """Report whether a link was lost recently.
+
+        This check exists because a node that was paused needs time to detect its lost links.
+        """
         try:
             lost = tuple(self._stats(name)["links_lost_total"] for name in self.names)
         except ClientError as error:
