@@ -1,8 +1,8 @@
 """The autoscaler's control loop: observe the cluster, decide, and add or remove one node at a time.
 
-Every action is derived from the state that the cluster and the provider report. A controller can therefore be killed at
-any moment and replaced by another one, on any machine. Only the time for which a condition has held is lost, so a new
-controller restarts its waiting periods.
+A *provider* starts and stops the nodes. Every action is derived from the state that the cluster and the provider
+report. A controller can therefore be killed at any moment, and a new controller can take over on any machine. The new
+controller does not know how long the load has been high or low, so it restarts its waiting periods.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Controller:
         self.cluster_name = ""
         self._history: deque[Sample] = deque()
         self._linger = linger
-        # When each node that has yet to join was requested, and when each former member was first seen to have left.
+        # These map node names to times: when a node that has yet to join was requested, and when the controller first
+        # saw that a former member had left.
         self._requested_at: dict[str, float] = {}
         self._left_at: dict[str, float] = {}
 
@@ -70,7 +71,10 @@ class Controller:
         return self._history[-1] if self._history else None
 
     def reconcile(self) -> Decision:
-        """Run one iteration of the control loop. A failure is returned as a decision and retried in a later one."""
+        """Run one iteration of the control loop.
+
+        If an action fails, the returned decision describes the failure, and a later iteration retries the action.
+        """
         try:
             view = self._cluster.observe()
             self.cluster_name, now = view.cluster, self._clock()

@@ -18,7 +18,7 @@ SCALE_IN_THRESHOLD = 0.8
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Rules:
-    """The parameters of the policy. Targets are fractions from 0 to 1, and durations are in seconds."""
+    """The parameters of the policy. The load and disk targets are fractions from 0 to 1. Durations are in seconds."""
 
     min: int
     max: int
@@ -64,9 +64,10 @@ class Decision:
 
 
 def desired_nodes(rules: Rules, sample: Sample) -> float:
-    """Return the number of nodes at which load or disk usage, whichever needs more, would be exactly on target.
+    """Return the number of nodes that the cluster needs.
 
-    An unknown load counts as 0.
+    One number of nodes would put the load exactly on its target, and another would do so for the disk usage. The result
+    is the larger number. An unknown load counts as 0.
     """
     return sample.nodes * max((sample.load or 0.0) / rules.target, sample.disk / rules.disk_target)
 
@@ -130,5 +131,5 @@ def _true_since(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> f
 
 
 def _changed_at(history: Sequence[Sample]) -> float:
-    """Return when the membership last changed. A change is assumed to have preceded the first sample."""
+    """Return when the membership last changed. If the samples show no change, assume one just before the first."""
     return _true_since(history, lambda each: not each.change and each.nodes == history[-1].nodes)

@@ -36,7 +36,7 @@ _PROVIDERS_BY_SETTING = {
     "statefulset": ("kubernetes",),
     "namespace": ("kubernetes",),
 }
-"""The settings that apply only to some providers, with those providers."""
+"""Maps each provider-specific setting to the providers that accept it."""
 
 Seconds = Annotated[float, Field(gt=0, allow_inf_nan=False), BeforeValidator(_seconds)]
 Share = Annotated[float, Field(gt=0, lt=1)]

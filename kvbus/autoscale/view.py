@@ -56,11 +56,11 @@ class View:
 
     @property
     def staying(self) -> list[Member]:
-        """The members that hold data and are not leaving. Witnesses are not scaled."""
+        """The members that hold data and are not leaving. This excludes witnesses, which the autoscaler ignores."""
         return [member for member in self.living if not (member.is_leaving or member.is_witness)]
 
     def has_left(self, name: str) -> bool:
-        """Return whether a node of this name was a member and no current member has the name."""
+        """Return True if a former member had this name and no current member has it."""
         found = [member.is_gone for member in self.members if member.name == name]
         return bool(found) and all(found)
 
@@ -92,7 +92,7 @@ class UtilisationTracker:
     """Computes the utilisation of each node's event loop between two consecutive ``stats`` replies."""
 
     def __init__(self) -> None:
-        # The time of each node's last reply, and its total busy time in that reply.
+        # Maps each node to the time of its last reply and the total busy time that the reply reported.
         self._last: dict[str, tuple[float, int]] = {}
 
     def update(self, node: str, now: float, stats: Mapping[str, int]) -> float | None:
@@ -171,7 +171,8 @@ class ClusterMonitor:
             client.admin("leave", {"name": name}, deadline_ms=5 * _DEADLINE_MS)
 
     def _client(self) -> Client:
-        # Any node of the cluster may respond at a seed address, including one with a new data directory.
+        # Check only the cluster's identity. Any of its nodes may respond at a seed address, even with a new data
+        # directory.
         given = dict.fromkeys(self._addresses(), MemberId(self._cluster))
         expected = {**self._known, **given, **self._expected()}
         return Client(list(expected), deadline_ms=_DEADLINE_MS, expected=expected, key=self._key)

@@ -42,10 +42,12 @@ class Provider(Protocol):
 
 
 def oldest_removable_member(view: View, keep: int) -> str:
-    """Return the oldest member after the first ``keep``, which stay because clients use them as seed addresses.
+    """Return the member to remove next: the oldest one, apart from the first ``keep`` members.
 
-    With this order, any controller can identify the most recently decommissioned node as the former member with the
-    highest number. With several data centres, the member is chosen from the one that has the most nodes per replica.
+    The first members stay because clients use them as seed addresses. Because the others leave oldest first, the former
+    member with the highest number is always the one that left last. Any controller can therefore identify it.
+
+    With several data centres, the member is chosen from the data centre that has the most nodes per replica.
     """
     newcomers = view.staying[keep:]
     nodes = Counter(member.dc for member in view.staying)

@@ -60,7 +60,7 @@ class CommandProvider:
     def left(self, view: View) -> Sequence[str]:
         """Return the most recently decommissioned node, unless this provider has already removed it.
 
-        All earlier nodes were removed before that node left.
+        Nodes that left earlier need not be listed, because they were removed before this node left.
         """
         prefix, numbers = _numbers(view)
         gone = [number for number in numbers if view.has_left(f"{prefix}{number}")]
@@ -111,8 +111,8 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
         variables["KVBUS_NODE__DC"] = least_populated_dc(
             (member.dc for member in view.staying if member.name != name), view.dcs
         )
-    # Capture output in a file. A pipe would stay open until its last holder exits, and that holder may be the node that
-    # the command has started.
+    # Capture the output in a file. A node that the command starts could inherit a pipe and keep it open after the
+    # command has exited.
     with TemporaryFile() as output:
         try:
             done = subprocess.run(

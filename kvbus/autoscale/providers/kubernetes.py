@@ -1,11 +1,12 @@
-"""The Kubernetes provider: it changes the ``replicas`` of a StatefulSet, which removes the last pod first.
+"""The Kubernetes provider, which changes a StatefulSet's ``replicas``. Kubernetes removes the last pod first.
 
-Pod names are reused, so a pod whose node has left looks like one that is about to join. The provider therefore records
-which pod it has requested, and how many members have had that name before.
+Pod names are reused, so a pod whose node has left looks like a pod that is about to join. The provider therefore
+records which pod it has requested, and how many members have had that name before.
 
-It scales through the ``scale`` subresource and keeps the record in the ConfigMap ``NAME-autoscale``, so it needs no
-right to change the pod template. Deployments with the earlier role have neither. There it patches the StatefulSet and
-keeps the record in an annotation.
+The provider scales through the ``scale`` subresource and keeps the record in the ConfigMap ``NAME-autoscale``. It
+therefore needs no permission to change the pod template. Deployments with the earlier RBAC role have access to neither
+the subresource nor the ConfigMap. In those deployments, the provider patches the StatefulSet and keeps the record in an
+annotation.
 """
 
 from __future__ import annotations
@@ -110,7 +111,10 @@ def core_api() -> Core:
 
 
 class _State(NamedTuple):
-    """A StatefulSet at one ``version``. ``records`` is the ConfigMap's data, or else the StatefulSet's annotations."""
+    """A StatefulSet at the resource version ``version``.
+
+    ``records`` is the ConfigMap's data. If there is no ConfigMap, it is the StatefulSet's annotations.
+    """
 
     replicas: int
     version: str
@@ -119,7 +123,10 @@ class _State(NamedTuple):
 
 
 class KubernetesProvider:
-    """Changes the replicas of the StatefulSet ``name``. Without ``core`` it always patches the StatefulSet itself."""
+    """Changes the number of pods of the StatefulSet ``name``.
+
+    If no ``core`` API client is given, the provider uses no ConfigMap and always patches the StatefulSet itself.
+    """
 
     def __init__(self, name: str, namespace: str, apps: Apps, core: Core | None = None) -> None:
         self._name = name
@@ -149,7 +156,7 @@ class KubernetesProvider:
         return [*joining, *map(self._pod, self._stopped_members(found, view))]
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
-        """Return the last pod, because Kubernetes removes no other one."""
+        """Return the last pod, which is the only pod that Kubernetes removes when it scales down."""
         return self._pod(self._read().replicas - 1)
 
     def left(self, view: View) -> Sequence[str]:
@@ -168,7 +175,10 @@ class KubernetesProvider:
         return f"{self._name}-{number}"
 
     def _stopped_members(self, found: _State, view: View) -> list[int]:
-        """Return the ordinals of members whose pods were removed by scaling. Scaling to 0 is a deliberate stop."""
+        """Return the ordinals of the members whose pods were removed because the StatefulSet was scaled down.
+
+        Scaling to 0 does not count, because that is a deliberate stop of the cluster.
+        """
         matches = [re.fullmatch(rf"{re.escape(self._name)}-([1-9][0-9]*)", member.name) for member in view.living]
         return [int(match[1]) for match in matches if match and 0 < found.replicas <= int(match[1])]
 
@@ -177,7 +187,10 @@ class KubernetesProvider:
             return self._read_scale() or self._read_stateful_set()
 
     def _read_scale(self) -> _State | None:
-        """Return None if the deployment lacks the ConfigMap or the permissions. Both may be added at any time."""
+        """Read the ``scale`` subresource and the ConfigMap.
+
+        Return None if the deployment lacks the ConfigMap or the permissions. Both may be added at any time.
+        """
         if self._core is None:
             return None
         namespace, scale = self._namespace, None
@@ -200,7 +213,10 @@ class KubernetesProvider:
         return _State(replicas, found.metadata.resource_version, found.metadata.annotations or {}, has_config_map=False)
 
     def _set(self, found: _State, replicas: int, records: Mapping[str, str]) -> None:
-        """Set the number of pods and add ``records``. This fails if the number has changed since ``found``."""
+        """Set the number of pods and add ``records``.
+
+        Fail if the number of pods has changed since ``found`` was read.
+        """
         name, namespace, merged = self._name, self._namespace, {**found.records, **records}
         scale = _put("/spec/replicas", replicas)
         with self._api_errors():
@@ -209,12 +225,13 @@ class KubernetesProvider:
                 patch = [unchanged, _put("/metadata/annotations", merged), scale]
                 self._apps.patch_namespaced_stateful_set(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
                 return
-            # Write the record first. It has no effect without the pod, whereas a pod without it might be removed again.
+            # Write the record first. A record without its pod is harmless, but a pod without its record might be
+            # removed again.
             if records:
                 self._core.patch_namespaced_config_map(
                     self._config_map, namespace, [_put("/data", merged)], _request_timeout=_TIMEOUT_SECONDS
                 )
-            # The version also changes with each pod's status, so only the number is compared.
+            # The resource version also changes with each pod's status, so compare only the number of pods.
             patch = [_test("/spec/replicas", found.replicas or None), scale]
             self._apps.patch_namespaced_stateful_set_scale(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
 
@@ -243,5 +260,5 @@ def _request_record(name: str, view: View) -> str:
 
 
 def _is_awaited(found: _State, name: str, view: View) -> bool:
-    """Return whether the pod was requested and has not been a member since."""
+    """Return True if the pod was requested and its node has not joined the cluster since that request."""
     return found.records.get(_ASKED) == _request_record(name, view)
