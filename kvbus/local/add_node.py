@@ -34,7 +34,7 @@ def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
     Raises:
         ConfigError: No node of the cluster is running, the name is in use, or the cluster rejects the node.
     """
-    place.nodes()  # Fail before the lock creates a directory where there is no cluster.
+    place.nodes()  # Check that the cluster exists first, because locking creates the directory.
     with place.locked():
         nodes = place.nodes()
         started = _launch_new_node(place, nodes, name)
@@ -49,7 +49,7 @@ def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
 
 
 def add_node_nowait(place: ClusterFolder, name: str) -> None:
-    """Start a new node that joins the cluster, without waiting for it. Raise as :func:`add_node_and_wait` does."""
+    """Start a new node that joins the cluster, without waiting. The errors are as for :func:`add_node_and_wait`."""
     place.nodes()
     with place.locked():
         _launch_new_node(place, place.nodes(), name)
@@ -105,7 +105,7 @@ def _discard_failed_node(place: ClusterFolder, started: StartedNode) -> None:
 def _plan_new_node(
     place: ClusterFolder, nodes: list[LocalNode], name: str | None, had: Collection[str] = ()
 ) -> LocalNode:
-    """Plan a node that is numbered after all others, so that the names and ports of former members are not reused."""
+    """Plan a new node with a higher number than all others, so that it reuses no former member's name or ports."""
     taken = {each.name for each in place.folder.iterdir()} if place.folder.is_dir() else set[str]()
     first_port = min(_port(node) for node in nodes)
     number = 1 + max((_port(node) - first_port) // PORTS_PER_NODE for node in nodes)

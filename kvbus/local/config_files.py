@@ -118,10 +118,10 @@ def _check(fresh: Path, environ: Mapping[str, str], source: str) -> None:
 
 
 def relocated_nodes(place: ClusterFolder) -> list[LocalNode]:
-    """Return a cluster's nodes, after pointing those of a moved or copied cluster to the data in its new directory.
+    """Return a cluster's nodes. If the cluster was moved or copied, first update each node's ``data_dir`` setting.
 
     Raises:
-        ConfigError: There is no cluster, or a node of a copy would use the data of the original cluster.
+        ConfigError: There is no cluster, or a node of a copied cluster would use the original cluster's data.
     """
     nodes = place.nodes()
     for node, earlier in zip(nodes, place.listed(), strict=True):
@@ -148,9 +148,10 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
 
 
 def _raft_groups(nodes: Sequence[LocalNode]) -> dict[str, object]:
-    """Return the ``raft_groups`` setting, which is the default only for a new cluster.
+    """Return the ``raft_groups`` setting. Only a new cluster gets the default.
 
-    An existing cluster keeps its value, or its lack of one, because stored data cannot change its Raft group.
+    An existing cluster keeps its value, and the setting stays unset if it was unset. Stored data cannot move to another
+    Raft group.
     """
     made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
     had = {"raft_groups": _RAFT_GROUPS} if made is None else _table(read_toml(made), "cluster")
@@ -222,7 +223,7 @@ def _merged(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str
 
 
 def _merged_keyspaces(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str, object]:
-    """Merge the keyspaces of ``added`` with their old settings. A keyspace whose mode changes loses its old ones."""
+    """Merge the keyspace settings in ``added`` with the old ones. A change of mode discards the old settings."""
     merged = dict(added)
     for name, settings in added.items():
         mine = _table(base, name)

@@ -1,8 +1,8 @@
 """The directory of a local cluster, and the file ``cluster.json``, which lists its nodes.
 
 In a directory ``D``, the node n1 owns ``D/n1/config.toml``, ``D/n1/data`` and ``D/n1/log``. The directory can be moved
-or copied. Its location determines the nodes' files, and the paths in ``cluster.json`` are only for other programs to
-read.
+or copied, because kvbus derives these paths from the directory's current location. The paths in ``cluster.json`` are
+only for other programs to read.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class LocalNode:
         return True
 
     def _signal(self, number: signal.Signals) -> None:
-        """Signal the process only if it is still this node, because its PID may have been reused."""
+        """Send a signal, unless the PID no longer belongs to this node. Another process may have reused the PID."""
         if self.pid is not None and self.is_running():
             send_signal(self.pid, number)
 
@@ -207,7 +207,7 @@ class ClusterFolder:
             raise ConfigError(f"{self.path} cannot be read ({error}); restore it, or choose another --dir") from error
 
     def member_ids(self) -> dict[str, MemberId]:
-        """Return the identity that is expected at each node's client address. Raise as :meth:`nodes` does."""
+        """Map each node's client address to the identity expected there. The errors are as for :meth:`nodes`."""
         return {node.client: node.member_id() for node in self.nodes()}
 
     def listed(self) -> list[LocalNode]:

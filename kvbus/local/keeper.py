@@ -1,8 +1,8 @@
 """A watchdog that cleans up a temporary cluster if its owner dies: ``python -m kvbus.local.keeper FOLDER``.
 
-For each node that it starts, the owner writes a line with the PID and the configuration file to the watchdog's pipe. It
-writes ``done`` when it has finished. If the owner dies, the pipe closes instead. In both cases, the watchdog kills the
-nodes that are still running and removes the directory.
+The owner is the process that created the cluster. For each node that it starts, the owner writes a line with the PID
+and the configuration file to the watchdog's pipe. The owner writes ``done`` when it has finished. If the owner dies,
+the pipe closes instead. In both cases, the watchdog kills the nodes that are still running and removes the directory.
 """
 
 from __future__ import annotations

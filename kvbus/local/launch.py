@@ -57,7 +57,7 @@ def start_stopped(place: ClusterFolder, name: str) -> StartedNode | None:
         ConfigError: There is no such node, its configuration file is missing, or one of its ports is in use.
         OSError: The PID cannot be recorded. The process has been killed.
     """
-    place.node(name)  # Fail before the lock creates a directory where there is no cluster.
+    place.node(name)  # Check that the cluster exists first, because locking creates the directory.
     with place.locked():
         nodes = relocated_nodes(place)
         node = place.node(name)
@@ -120,9 +120,10 @@ def wait_until_ready(
 
 
 def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
-    """Wait a few seconds for all CP replicas to become voters.
+    """Wait a few seconds for all CP replicas to become Raft voters.
 
-    Until then, a new cluster cannot tolerate the loss of a node. The wait is bounded because a rebuild may take longer.
+    Until then, a new cluster cannot tolerate the loss of a node. The wait is bounded, because a replica that is being
+    rebuilt may need much longer.
     """
     give_up = monotonic() + _AGREED_SECONDS
     while monotonic() < give_up and any(readiness(node.http).get("learner_of") for node in nodes):

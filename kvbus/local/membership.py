@@ -25,7 +25,11 @@ def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[Loca
 
 
 def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
-    """Point a node without a stored membership to the current members, if those in its configuration may be gone."""
+    """Set a node's ``join`` addresses to those of the current members, if it needs them.
+
+    This applies only to a node whose data directory has no topology. The members that its configuration lists may have
+    left the cluster.
+    """
     document = newest_document(nodes)
     if document is None or newest_document([node]) is not None or not Path(node.config).exists():
         return
@@ -43,5 +47,5 @@ def _document(node: LocalNode) -> Document | None:
     try:
         return document_in((Path(node.data_dir) / "topology.json").read_bytes())
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        # The node itself reports what is wrong with its file.
+        # Ignore an unreadable file here. The node itself reports what is wrong with it.
         return None

@@ -55,8 +55,8 @@ def ephemeral_overlap(ports: range) -> range | None:
 class PortBlock:
     """A block of free ports for ``nodes`` nodes, starting at ``base``.
 
-    The block stays reserved until it is closed or its process exits. The owner binds the last port of each hundred,
-    which signals to other instances that the whole hundred is reserved.
+    The block stays reserved until it is closed or its process exits. Ports are reserved in ranges of 100. This
+    object binds the last port of each range, which signals to other instances that the whole range is reserved.
 
     Raises:
         OSError: No block is free.

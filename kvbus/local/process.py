@@ -111,7 +111,7 @@ def _stat(pid: int) -> list[str]:
 
 
 def _command_line(pid: int) -> list[str]:
-    """Return a process's arguments, or no arguments if it has exited, even if it is still a zombie.
+    """Return a process's arguments. The result is empty if the process has exited, even if it is still a zombie.
 
     Linux also shows an empty command line briefly during execve(2), so this function retries in that case.
     """
@@ -138,7 +138,7 @@ def send_signal(pid: int, number: signal.Signals) -> None:
 
 
 def last_line(log: Path, start: int) -> str:
-    """Return the last non-blank line of ``log`` after offset ``start``, or of the whole file if it was rotated."""
+    """Return the last non-blank line of ``log`` after offset ``start``. Ignore the offset if the log was rotated."""
     try:
         with log.open("rb") as file:
             file.seek(start if start <= file.seek(0, os.SEEK_END) else 0)

@@ -149,7 +149,7 @@ class TemporaryCluster:
         return last_line(started.node.log, started.log_start) or f"see {started.node.log}"
 
     def cut(self, ways: Sequence[LinkDirection]) -> None:
-        """Create a network partition in each ``(sender, receiver)`` direction, on both nodes of the link."""
+        """Block the traffic in each ``(sender, receiver)`` direction. Both nodes of a link enforce the block."""
         self._send_fault_operation([name for name in self.nodes if any(name in way for way in ways)], "partition", ways)
 
     def apply_dc_delay(self, *names: str) -> None:
@@ -207,7 +207,7 @@ class TemporaryCluster:
         ways: Sequence[LinkDirection],
         more: Mapping[str, object] = _NOTHING_MORE,
     ) -> None:
-        """Send a fault operation to nodes. A stopped or paused node is skipped, and its peers enforce the fault."""
+        """Send a fault injection request to nodes. Skip a stopped or paused node, whose peers enforce the fault."""
         for name in names:
             node = self.nodes[name]
             if node.is_running() and not node.is_paused():
