@@ -66,7 +66,7 @@ def choose_key(key: Path | None) -> None:
 
 
 def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
-    """Return the credentials file from ``--key``, or else the one that a local cluster needs, if any.
+    """Return the credentials file to use. ``--key`` takes precedence over the file of a secured local cluster.
 
     None means that the client uses ``KVBUS_KEY``.
     """
@@ -85,9 +85,10 @@ class Target(NamedTuple):
 
 
 def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
-    """Return the members in a ``topology`` reply, indexed by short id.
+    """Return the members in a ``topology`` reply, indexed by short id (the number that identifies a member).
 
-    A node that listens on a wildcard address reports no usable address, so ``reached`` is used instead.
+    ``reached`` is the address at which the replying node was contacted. It replaces a wildcard address, to which a
+    client cannot connect.
     """
     return [
         NodeView(
@@ -282,7 +283,7 @@ class Connection:
         return self.keyspaces[self.keyspace]
 
     def clock(self, ctx: bytes | None) -> list[tuple[str, int]]:
-        """Return the vector clock of a context as (server name, number of events) pairs."""
+        """Return the vector clock of a causal context as (node name, number of writes) pairs."""
         if not ctx:
             return []
         from kvbus.plugins import token_clock
@@ -291,7 +292,11 @@ class Connection:
         return sorted((self._name(server), count) for server, count in events.items())
 
     def dots(self, ctx: bytes | None) -> list[tuple[str, int, int, int]]:
-        """Return a context's dots as ranges: (server name, epoch, first counter, last counter)."""
+        """Return the dots of a causal context. A dot identifies one write.
+
+        Each range of consecutive writes is a tuple (node name, version epoch, first counter, last counter). The version
+        epoch distinguishes the counters of a node's different starts.
+        """
         if not ctx:
             return []
         from kvbus.plugins import token_dots

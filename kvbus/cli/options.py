@@ -76,7 +76,9 @@ LevelOption = Annotated[
 ]
 ContextOption = Annotated[
     str | None,
-    typer.Option("--ctx", metavar="HEX", help="Context from an earlier get. Only the versions it covers are replaced."),
+    typer.Option(
+        "--ctx", metavar="HEX", help="Causal context from an earlier get. Only the versions it covers are replaced."
+    ),
 ]
 TtlOption = Annotated[
     int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Expire the value after this many milliseconds.")
@@ -88,9 +90,7 @@ ReceiptOption = Annotated[
     bool, typer.Option("--receipt", help="Show which replicas responded and the resulting guarantee.")
 ]
 StaleOption = Annotated[bool, typer.Option("--stale", help="Allow a stale read from any replica (CP keyspaces).")]
-DebugOption = Annotated[
-    bool, typer.Option("--debug", help="Show the context and the individual writes (dots) in its clock.")
-]
+DebugOption = Annotated[bool, typer.Option("--debug", help="Show the causal context and each write that it covers.")]
 EngineOption = Annotated[
     str,
     typer.Option(

@@ -235,7 +235,8 @@ def _longest_word(column: Sequence[str]) -> int:
 def _fitted(natural: Sequence[int], least: Sequence[int], room: int) -> list[int]:
     """Return column widths that fit in ``room``.
 
-    Each column gets its ``least`` width. The remaining space is shared, starting with the columns that need least.
+    Each column first gets its minimum width from ``least``. The remaining space is then shared out, starting with the
+    columns that need the least extra space.
     """
     widths = list(least)
     left = max(0, room - sum(least))

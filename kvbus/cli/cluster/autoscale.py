@@ -43,7 +43,10 @@ def autoscale(
     connect: ConnectOption = None,
     least: Annotated[int | None, _policy_option("--min", "Minimum number of nodes. \\[default: 3]")] = None,
     most: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
-    target: Annotated[float | None, _policy_option("--target", "Target load, from 0 to 1. \\[default: 0.6]")] = None,
+    target: Annotated[
+        float | None,
+        _policy_option("--target", "Target utilisation of the nodes' event loops, from 0 to 1. \\[default: 0.6]"),
+    ] = None,
     disk_target: Annotated[
         float | None, _policy_option("--disk-target", "Maximum disk usage, from 0 to 1. \\[default: 0.7]")
     ] = None,
@@ -59,11 +62,14 @@ def autoscale(
     every: Annotated[str | None, _policy_option("--every", "Polling interval. \\[default: 10s]")] = None,
     add_command: Annotated[
         str | None,
-        _provider_option("--add-command", "Command that starts the node KVBUS_NODE__NAME (provider: command)."),
+        _provider_option(
+            "--add-command",
+            "With --provider command: the command that starts a node. The node's name is in $KVBUS_NODE__NAME.",
+        ),
     ] = None,
     remove_command: Annotated[
         str | None,
-        _provider_option("--remove-command", "Command that stops a decommissioned node (provider: command)."),
+        _provider_option("--remove-command", "With --provider command: the command that stops a decommissioned node."),
     ] = None,
     statefulset: Annotated[
         str | None, _provider_option("--statefulset", "Name of the Kubernetes StatefulSet. \\[default: kvbus]")
@@ -114,7 +120,7 @@ def autoscale(
 
 
 def _cluster_location(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
-    """Return the cluster's directory or its addresses. The other element of the pair is None."""
+    """Return (directory, None) for a local cluster, and (None, addresses) otherwise."""
     folder, connect = cluster_location(Path(settings.dir) if settings.dir else None, settings.connect)
     return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
 

@@ -28,7 +28,7 @@ SpacesOption = Annotated[
     typer.Option("--ks", metavar="KEYSPACE", help="Restrict the client to this keyspace. Can be repeated."),
 ]
 ReplaceOption = Annotated[
-    bool, typer.Option("--replace", help="Rotate the key. The old key stays valid until --drop-old.")
+    bool, typer.Option("--replace", help="Rotate the key. The old key stays valid until you use --drop-old.")
 ]
 DropOption = Annotated[bool, typer.Option("--drop-old", help="Revoke all keys except the newest.")]
 

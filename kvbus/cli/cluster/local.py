@@ -112,7 +112,7 @@ def _rollback_on_failure(
         yield
     except BaseException as error:
         if before:
-            # If the disk is full, the file keeps the PIDs of processes that have exited.
+            # If the disk is full, this write fails and cluster.json keeps the PIDs of processes that have exited.
             with suppress(OSError):
                 place.write([replace(node, pid=None) for node in before])
         else:

@@ -21,8 +21,8 @@ def node(config: ConfigOption) -> None:
 
     On SIGTERM, the node finishes the requests in flight and exits.
     """
-    # The node has no work to finish until it serves requests. Explicit handlers are needed because the default signal
-    # actions do not stop PID 1 in a container.
+    # Until the node serves requests, it has no work to finish and can exit at once. Explicit handlers are needed
+    # because the default signal actions do not stop PID 1 in a container.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, frame: os._exit(0))
     from kvbus.config.loader import load_config

@@ -365,7 +365,10 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
 
 
 def _print_reply_details(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
-    """Print the degraded warning and the receipt, if any. With ``--debug``, also print the context and dots."""
+    """Print the warning for a degraded reply, and the ``--receipt`` report of which replicas responded.
+
+    With ``--debug``, also print the causal context and the writes that it covers.
+    """
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
         print_stderr(
@@ -393,5 +396,5 @@ def _print_reply_details(link: Connection, reply: PutReply | GetReply, debug: bo
 
 
 def clock_text(clock: Sequence[tuple[str, int]]) -> str:
-    """Format a vector clock, for example ``D([n1, 2], [n2, 1])``."""
+    """Format a vector clock. ``D([n1, 2], [n2, 1])`` means that n1 coordinated two writes and n2 one."""
     return f"D({', '.join(f'[{name}, {count}]' for name, count in clock)})"

@@ -140,7 +140,7 @@ def restart_node(stage: TemporaryCluster, console: Console) -> list[Measurement]
 
 
 def _ask_with_a_server_down(stage: TemporaryCluster, answered: AvailabilityTable) -> float:
-    """Put and get in both modes. Return the seconds until all partitions of the CP keyspace responded."""
+    """Put and get in both modes. Return how many seconds passed until every partition of the CP keyspace responded."""
     begun = perf_counter()
     with stage.cluster_client(keyspace=KEYSPACES["CP"]) as client:
         found = client.get_many([b"%d" % number for number in range(500)], raise_on_error=True)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def demo(
     scene: Annotated[
-        Literal["all", "scale"], typer.Argument(help="all runs the main tour; scale demonstrates autoscaling.")
+        Literal["all", "scale"], typer.Argument(help='Use "all" for the main tour, or "scale" to see autoscaling.')
     ] = "all",
 ) -> None:
     """Run a guided tour on a temporary local cluster.

@@ -116,7 +116,8 @@ def _run_checkers(history: History, model: Model, budget: int | None) -> list[Ro
         first, second = linearizability(history, budget=budget or DEFAULT_BUDGET), growing_revisions(history)
     else:
         first, second = lost_writes(history), convergence(history)
-    # A store need not report revisions, and a single replica cannot be compared with another.
+    # The second checker counts only if it had something to check. A store need not report revisions, and convergence
+    # needs reads from two replicas.
     return [Row(first, True), Row(second, second.judged > 0), Row(availability(history), False)]
 
 

@@ -1,4 +1,4 @@
-"""``kvbus fault``: drop, delay, duplicate or hold the frames that one node sends to another."""
+"""``kvbus fault``: drop, delay, duplicate or hold the messages (frames) that one node sends to another."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.errors import ConfigError
 
 app = typer.Typer(
-    help="Drop, delay, duplicate or hold the frames between running nodes until kvbus heal.",
+    help='Drop, delay, duplicate or hold messages between running nodes until you run "kvbus heal".',
     no_args_is_help=True,
 )
 
@@ -30,7 +30,7 @@ WaysArgument = Annotated[
     ),
 ]
 ChanceOption = Annotated[
-    float, typer.Option("--chance", metavar="P", help="The fraction of frames affected: above 0 and at most 1.")
+    float, typer.Option("--chance", metavar="P", help="The fraction of messages affected: above 0 and at most 1.")
 ]
 
 
@@ -42,7 +42,7 @@ def drop(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Drop frames at random. With a chance of 1, this is a network partition and the link goes down."""
+    """Drop messages at random. --chance 1 drops every message, so the link goes down."""
     _inject(_rule("drop", ways, chance=chance), folder, connect, output)
 
 
@@ -57,7 +57,7 @@ def delay(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Delay frames without reordering them."""
+    """Delay messages without reordering them."""
     _inject(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), folder, connect, output)
 
 
@@ -69,7 +69,7 @@ def duplicate(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Duplicate frames at random."""
+    """Duplicate messages at random."""
     _inject(_rule("duplicate", ways, chance=chance), folder, connect, output)
 
 
@@ -80,7 +80,7 @@ def clog(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Hold all frames until kvbus heal, while the link stays up. Frames beyond 16 MiB are dropped."""
+    """Hold all messages until you run "kvbus heal". The link stays up. Messages beyond 16 MiB are dropped."""
     _inject(_rule("clog", ways), folder, connect, output)
 
 
@@ -88,7 +88,7 @@ def clog(
 def list_faults(
     folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE
 ) -> None:
-    """List the injected faults, with the frames that they have dropped and the bytes that they hold."""
+    """List the injected faults, with the number of messages that each has dropped and the bytes that it holds."""
     with report_errors(output):
         answers = broadcast(members(folder, connect), "faults", {})
         require_accepted(answers)

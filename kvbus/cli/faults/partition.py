@@ -27,9 +27,9 @@ def partition(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Create a network partition between nodes until kvbus heal. Network partitions are cumulative.
+    """Create a network partition between nodes. Network partitions add up until you run "kvbus heal".
 
-    Both ends of each link enforce the network partition, so it lasts as long as one of them keeps running.
+    Both nodes of a link block its traffic. The link stays cut if one of them restarts, but not if both do.
     """
     with report_errors(output):
         nodes = members(folder, connect)

@@ -27,7 +27,9 @@ _MAX_SECONDS = 100_000.0
 
 
 def torture(
-    mode: Annotated[str | None, typer.Option(help="The mode to test. The default is ap.", show_default=False)] = None,
+    mode: Annotated[
+        str | None, typer.Option(help="The keyspace mode to test. The default is ap.", show_default=False)
+    ] = None,
     seeds: Annotated[
         str | None,
         typer.Option(
@@ -39,7 +41,11 @@ def torture(
     ] = None,
     seconds: Annotated[float, typer.Option(min=1.0, help="Virtual seconds of workload per seed.")] = 20.0,
     theme: Annotated[
-        str | None, typer.Option(help="Use one theme of faults for all seeds. swarm mixes everything.")
+        str | None,
+        typer.Option(
+            help='Inject only this group of faults, such as "partitions", "crashes" or "disks". '
+            '"swarm" combines faults from all groups with admin commands.'
+        ),
     ] = None,
     minutes: Annotated[float | None, typer.Option(min=0.0, help="Start no new seeds after this many minutes.")] = None,
     resume: Annotated[
@@ -48,16 +54,29 @@ def torture(
     jobs: Annotated[
         int | None, typer.Option(min=1, help="The number of worker processes. The default is one per CPU core.")
     ] = None,
-    plan: Annotated[Path | None, typer.Option(help="Run this plan (JSON) instead of seeds.")] = None,
-    save: Annotated[
-        Path | None, typer.Option(help="Write the plan, history and story to this directory. Needs one seed or --plan.")
+    plan: Annotated[
+        Path | None, typer.Option(help="Replay this plan, such as the plan.json from --save, instead of seeds.")
     ] = None,
-    shrink: Annotated[bool, typer.Option("--shrink", help="Shrink a failing plan. Needs one seed or --plan.")] = False,
+    save: Annotated[
+        Path | None,
+        typer.Option(
+            help="Save the plan, the client history and a readable event log in this directory. "
+            "Needs one seed or --plan."
+        ),
+    ] = None,
+    shrink: Annotated[
+        bool,
+        typer.Option(
+            "--shrink", help="Reduce a failing plan to a smaller one that still fails. Needs one seed or --plan."
+        ),
+    ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Simulate clusters under random faults and check the recorded histories.
 
-    A seed reproduces its run exactly. A mode's known gaps are reported but do not fail the campaign.
+    Each seed generates a plan, which consists of a workload and a fault schedule. A seed reproduces its run exactly.
+
+    Violations of guarantees that the mode does not offer are reported as known gaps and do not count as failures.
     """
     with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError
@@ -239,7 +258,10 @@ def _read_plan(path: Path) -> Plan:
 
 
 def _shrink_plan(plan: Plan) -> Plan:
-    """Shrink a plan for its first failed checker, or for its first known gap if no checker failed."""
+    """Shrink a plan while its first failed checker still fails.
+
+    If no checker failed, use the first known gap, which is a violation of a guarantee that the mode does not offer.
+    """
     from kvbus.torture.run import run_plan
     from kvbus.torture.shrink import fails_checker, shrink
 

@@ -38,8 +38,8 @@ def status(
 ) -> None:
     """Show each node's state and record count, and each keyspace's consistency guarantees.
 
-    The record count is not the number of keys. It includes tombstones until they are garbage-collected, and overwritten
-    or moved records until a compaction. Use kvbus scan to list keys.
+    The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
+    includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
     """
     with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)

@@ -101,7 +101,7 @@ def _refusals(found: Survey) -> Iterator[Finding]:
 
 
 def _led(account: NodeReport) -> list[int]:
-    """Return the partitions whose leader this node knows. A witness leader cannot serve, so it does not count."""
+    """Return the partitions for which this node knows a Raft leader. A witness cannot serve, so it does not count."""
     leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
     return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]

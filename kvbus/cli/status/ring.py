@@ -110,7 +110,7 @@ def ring_lines(owners: Sequence[Sequence[str]], width: int) -> list[str]:
 
 
 def _draw(loads: Sequence[Mapping[str, object]]) -> None:
-    """Print the load of each node except witnesses. Location and weight appear only if they differ."""
+    """Print the load of each node except witnesses. Show location and weight only if they differ between nodes."""
     headings = ["node", *_HIDDEN_IF_UNIFORM, "replicas", *_EXPLAINED, "load"]
     holders = [load for load in loads if load["replicas"] or load["bound"]]
     fullest = max(cast("int", load[count]) for load in holders for count in ("bound", "replicas"))

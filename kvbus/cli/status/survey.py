@@ -37,8 +37,9 @@ class NodeReport:
 class Survey(NamedTuple):
     """The state of a cluster as reported by its members.
 
-    ``asked`` is the node that was contacted first. ``hello`` and ``topology`` come from a member that knows the newest
-    epoch. ``members`` have the status that most nodes report. ``accounts`` maps each member's name to its replies.
+    ``asked`` is the node that was contacted first. ``hello`` and ``topology`` are the replies of a member that has the
+    newest topology. ``members`` lists each member with the status that most nodes report for it. ``accounts`` maps each
+    member's name to its replies.
     """
 
     asked: str
@@ -112,7 +113,10 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
 
 
 def skewed_clocks(accounts: Mapping[str, NodeReport]) -> dict[str, float]:
-    """Return the offset in seconds of each clock that is far from the median, which includes this machine."""
+    """Return the offset in seconds of each clock that is far from the median of all clocks.
+
+    The median also includes the clock of this machine.
+    """
     usual = median_low([0.0, *(account.clock_ahead for account in accounts.values() if account.stats)])
     return {
         name: account.clock_ahead - usual

@@ -23,7 +23,11 @@ _INDENT = "  "
 def inspect(
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE…", help="Log segments, tables, manifests or log bases.", show_default=False),
+        typer.Argument(
+            metavar="FILE…",
+            help="Files from a data directory, such as log segments, tables or manifests.",
+            show_default=False,
+        ),
     ],
     keys: Annotated[bool, typer.Option("--keys", help="Also show each key and its stored bytes.")] = False,
     limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of rows per listing.")] = DEFAULT_LIMIT,

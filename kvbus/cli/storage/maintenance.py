@@ -30,7 +30,9 @@ NodeArgument = Annotated[
 WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until the job has finished.")]
 PartitionOption = Annotated[
     int | None,
-    typer.Option("--partition", help="Repair only this partition. kvbus get KEY --explain shows a key's partition."),
+    typer.Option(
+        "--partition", help="Repair only this partition. To find a key's partition, run: kvbus get KEY --explain"
+    ),
 ]
 TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Maximum time to wait, in seconds.")]
 
@@ -110,7 +112,10 @@ def is_repaired(before: Stats, now: Stats) -> bool:
 
 
 def is_flushed(before: Stats, now: Stats) -> bool:
-    """Return whether all data that was in memory ``before`` is in tables. Later writes may still be in memory."""
+    """Return True if all data that was in memory at the time of the stats ``before`` has been flushed to tables.
+
+    Later writes may still be in memory.
+    """
     flushes = _engine_stat(now, "flushes") - _engine_stat(before, "flushes")
     return _engine_stat(now, "frozen_memtables") == 0 or flushes > _engine_stat(before, "frozen_memtables")
 

@@ -105,7 +105,8 @@ class BulkWriter:
         self._tally.failed += failed.values()
         self._tally.loaded += len(records) - len(failed)
         if not self._tally.failed:
-            # The following line would be wrong here, because the next record may begin on the same line.
+            # Use the last record's own line number, not the one after it, because the next record may begin on the same
+            # line.
             self._tally.stored_before = chunk[-1][0]
         if records and len(failed) == len(records) and all(map(_is_unanswered, failed.values())):
             self._tally.stopped = f"no node answers ({_cause(failed[min(failed)])})"
@@ -148,7 +149,8 @@ class BulkWriter:
         for puts in turns:
             left = [put for put in puts if put.place not in failed]
             if is_cut_off:
-                # Each further round would wait for its full deadline.
+                # The cluster is not responding. Fail the remaining writes now, or each round would wait for its full
+                # deadline.
                 failed |= dict.fromkeys([put.place for put in left], next(reversed(failed.values())))
                 continue
             errors = self._put_with_retries(left)

@@ -66,7 +66,8 @@ def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
         places = places or [
             place for place, title in enumerate(titles) if normalise_name(title) == normalise_name(wanted)
         ]
-        # The trailing space makes any other column with this field's name an unknown column.
+        # The user has chosen the column for this field. Append a space to any column that has the field's usual name,
+        # so that it counts as an unknown column.
         fields = [f"{name} " if name in _IN_PLACE_OF[field] else name for name in fields]
         for place in places:
             fields[place] = field

@@ -80,7 +80,7 @@ def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[En
 
 
 def _is_single_document(told: Sequence[str]) -> bool:
-    """Return whether the first object is the only one or spans several lines."""
+    """Return True if the file's first JSON object is its only object, or if that object spans several lines."""
     if len(told) == 1:
         return True
     try:

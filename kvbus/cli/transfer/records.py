@@ -71,7 +71,10 @@ def record_of(given: Mapping[str, object]) -> Record:
 
 
 def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> dict[str, object]:
-    """Return a record's fields, the inverse of :func:`record_of`. Text that fails ``is_kept`` becomes Base64."""
+    """Return a record's fields. This is the inverse of :func:`record_of`.
+
+    Text for which ``is_kept`` returns False is encoded as Base64.
+    """
     fields: dict[str, object] = {} if record.keyspace is None else {KEYSPACE: record.keyspace}
     _add(fields, "key", record.key, is_kept)
     several: list[dict[str, object]] = [{} for _ in record.versions] if len(record.versions) > 1 else []

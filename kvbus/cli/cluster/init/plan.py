@@ -85,7 +85,8 @@ class Plan:
         (place / CONFIG_FILE).write_text(_HEADING.format(machine.name) + settings, encoding="utf-8")
         (place / UNIT_FILE).write_bytes(files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_bytes())
         if self.is_secured:
-            # Symbolic links ensure that copying the directory to its machine copies the current credentials.
+            # Use symbolic links, so that the directory has the current credentials whenever it is copied to its
+            # machine.
             for name in (CLUSTER_FILE, CLIENTS_FILE):
                 (place / name).symlink_to(Path("..", KEYS, name))
 
@@ -129,7 +130,8 @@ def _join_plan(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
     check_data_centres([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
     names = [machine.name for machine in machines]
-    # A node that replaced an initial member has a different address, which only its own file records.
+    # A node that replaced an initial member has a different address. Only that node's own configuration file records
+    # the new address.
     clients = {each["name"]: each["client"] for each in members}
     clients |= {member.name: member.client for config in came_later for member in config.members}
     new = {machine.client: machine for machine in machines}

@@ -52,7 +52,10 @@ def run(
     context: typer.Context,
     command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="A program and its arguments, after --.")],
 ) -> None:
-    """Run your own command in the lab. KVBUS_CONNECT lists the nodes, and kvbus lab cut and heal are available."""
+    """Run your own command in the lab.
+
+    KVBUS_CONNECT lists the nodes. Your command can call "kvbus lab cut" and "kvbus lab heal".
+    """
     _enter(cast("_LabOptions", context.obj), command)
 
 
@@ -63,7 +66,7 @@ def cut(
     ],
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Create a network partition from inside a lab. Network partitions are cumulative until kvbus lab heal."""
+    """Create a network partition from inside a lab. Network partitions add up until you run "kvbus lab heal"."""
     from kvbus.cli.faults.lab.network import current_network
     from kvbus.core.faults.partition_spec import parse_partition
 

@@ -115,9 +115,10 @@ def run_in_namespaces(nodes: int, output: Output, command: Sequence[str]) -> int
 
 
 def check_enclosed(lifeline: int) -> None:
-    """Exit if this process is outside the lab's namespaces, or if the process that holds ``lifeline`` has exited.
+    """Exit if this process is outside the lab's namespaces, or if the outer ``kvbus lab`` process has exited.
 
-    The outer process may have died before the parent-death signal was set up.
+    The outer process holds ``lifeline`` open. It is checked here because that process may have died before the
+    parent-death signal was set up.
     """
     if os.getpid() != 1:
         sys.exit("this module is internal; run kvbus lab instead")

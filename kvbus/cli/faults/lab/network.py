@@ -17,7 +17,7 @@ from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
 
 LAB_VARIABLE = "KVBUS_LAB"
-# This is a tmpfs on every Linux system, and the lab can safely mount another one over it.
+# This path is a tmpfs on every Linux system, and the lab can safely mount its own tmpfs over it.
 DATA_MOUNT = "/dev/shm"
 _FOLDER = Path(DATA_MOUNT, "kvbus-lab")
 _BRIDGE = "kvbus-lab"

@@ -92,7 +92,7 @@ class _Scenario:
     def _one_way_partition(self) -> None:
         """Drop the traffic from one node to another, while a third node stays connected to both.
 
-        The reverse direction still works, as the datagram shows. TCP nevertheless stalls without acknowledgements and
+        A UDP probe shows that the reverse direction still works. TCP nevertheless stalls without acknowledgements and
         cannot open a connection.
         """
         witness, lone, far = self._observer, self._lone, self._far
