@@ -34,7 +34,7 @@ _GOODBYE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
 _RETRANSMIT_SECONDS = (0.2, 0.7)
 _DUPLICATE_DELAY_SECONDS = (0.01, 2.0)
-"""The maximum delays of a duplicate, which arrives either immediately or after the replies to the original."""
+"""Two alternative limits on a duplicate's delay, so that it arrives at once or after the replies to the original."""
 _DELAY_SECONDS = 0.0002
 _DELAY_SPREAD_SECONDS = 0.0018
 

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from kvbus.testing.history import Operation
 
 OPEN: Final = 1 << 62
-"""The return rank of an operation that never completed."""
+"""The ``Entry.ret`` of an operation that never completed. It is later than every real return."""
 
 NONE_DENIED: Final[frozenset[int]] = frozenset()
 

@@ -18,7 +18,7 @@ from kvbus.errors import ConfigError
 
 PLAN_FORMAT = 1
 SWARM = "swarm"
-"""The theme whose seeds draw their own cluster, workloads and faults."""
+"""The theme (named group of faults) in which each seed generates its own cluster, workloads and faults."""
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches")

@@ -51,7 +51,7 @@ _EXPECTED_ERRORS = (
 _LATEST_ANSWER_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 
 GAPS: Mapping[str, Mapping[str, str]] = {}
-"""The known gaps: for each mode, the checkers that it is not required to pass in this version, with the reasons."""
+"""The known gaps. Maps each mode to the checkers that it need not pass in this version, and each checker to why."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

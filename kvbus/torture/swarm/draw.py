@@ -12,7 +12,7 @@ from kvbus.torture.plan import BOTH_MODES, SWARM, WORKLOADS, Fault, Plan
 
 _SIZES = (1, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 10)
 _DENSITIES = (0.15, 0.25, 0.4)
-"""The probabilities with which a seed enables each feature."""
+"""Each seed picks one of these values as the probability with which it enables each feature."""
 _ADDED_KEYSPACES = ("orders", "users")
 _QUORUMS = ("one", "quorum", "all")
 
