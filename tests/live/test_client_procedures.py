@@ -19,7 +19,7 @@ def parameters(owner: type) -> dict[str, object]:
 
 def test_clients_and_pipeline_have_the_same_signatures() -> None:
     blocking, asynchronous, pipelined = parameters(Client), parameters(AsyncClient), parameters(Pipeline)
-    del blocking["pipeline"], blocking["from_url"], asynchronous["from_url"]
+    del blocking["pipeline"]
     assert asynchronous == blocking
     assert pipelined == {name: blocking[name] for name in KEY_KINDS}
 

@@ -118,6 +118,7 @@ class AsyncClient:
         deadline_ms: int = 5000,
         routing: Routing = "topology",
         packing: bool = True,
+        expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> Self:
         """Open a client from a cluster URL.
@@ -129,6 +130,8 @@ class AsyncClient:
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
             packing: Whether operations that are issued together are batched into shared frames.
+            expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
+                must belong to the cluster of the first node that the client uses.
             key: The path of the credentials file for a secured cluster. The default is the value of the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
 
@@ -139,7 +142,15 @@ class AsyncClient:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
         addresses, keyspace = parse_url(url)
-        return cls(addresses, keyspace=keyspace, deadline_ms=deadline_ms, routing=routing, packing=packing, key=key)
+        return cls(
+            addresses,
+            keyspace=keyspace,
+            deadline_ms=deadline_ms,
+            routing=routing,
+            packing=packing,
+            expected=expected,
+            key=key,
+        )
 
     def _connect(self) -> None:
         self._process = os.getpid()
