@@ -83,6 +83,7 @@ def incr(
 
 def puts(make: OperationFactory[Request], own: RequestParams, items: Items, asked: CallerOptions) -> list[Request]:
     """Return a put for each item, in order."""
+    _reject_string(items, "put", "a dict or a list of (key, value) pairs")
     agreed = resolve_params(own, asked, WRITE_OPTIONS, "put_many") if asked else own
     if isinstance(items, Mapping):
         items = cast("Mapping[Text, Text]", items).items()
@@ -96,6 +97,7 @@ def gets(
     make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
 ) -> list[Request]:
     """Return a get for each key, in order."""
+    _reject_string(keys, "get", "a list of keys")
     agreed = resolve_params(own, asked, GET_OPTIONS, "get_many") if asked else own
     return [get(make, agreed, key, {}) for key in keys]
 
@@ -104,6 +106,7 @@ def deletes(
     make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
 ) -> list[Request]:
     """Return a delete for each key, in order."""
+    _reject_string(keys, "delete", "a list of keys")
     return [delete(make, own, key, None, asked) for key in keys]
 
 
@@ -113,3 +116,9 @@ def node_request(
     """Build a request that has no key, such as ``ping``, ``hello``, ``topology`` or ``stats``."""
     agreed = resolve_params(own, asked, NODE_OPTIONS, kind) if asked else own
     return make(kind, agreed.with_fields(fields), None, None, None)
+
+
+def _reject_string(batch: object, kind: str, wanted: str) -> None:
+    """Reject a string in place of a collection, because iterating over it would treat each character as a key."""
+    if isinstance(batch, str | bytes):
+        raise TypeError(f"{kind}_many() takes {wanted}, not a single {type(batch).__name__}; for one key, use {kind}()")
