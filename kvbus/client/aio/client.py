@@ -1,8 +1,8 @@
 """The asyncio client.
 
 The client registers ZeroMQ's descriptors directly with the event loop and flushes once per loop iteration. It creates
-one future per operation and no tasks. ``zmq.asyncio`` creates a task and a future per message, which costs a third of
-the throughput.
+one future and no task for a single-key request. ``zmq.asyncio`` creates a task and a future per message, which costs a
+third of the throughput.
 
 ZeroMQ's descriptors are edge-triggered, so every wake-up drains the socket and every send checks it again. A full frame
 is sent without waiting for the end of the iteration, so that the nodes can work while the caller issues more
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -22,13 +22,15 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, cast
 
-from kvbus.client.aio.futures import BatchOperation, FutureOperation, PendingBatch, ReplyFuture
+from kvbus.client.aio.call_order import CallOrder
+from kvbus.client.aio.eager_calls import starts_at_once
+from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
 from kvbus.client.aio.watch import AsyncWatch, Run
 from kvbus.client.api import procedures, requests
-from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
+from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify import Merge
-from kvbus.client.api.modify_queues import KeyQueues
+from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     CasOptions,
     GetOptions,
@@ -44,7 +46,6 @@ from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import Items, Text
 from kvbus.client.api.scan import AsyncEntries, Scan
 from kvbus.client.api.watch import Change, Source
-from kvbus.client.failures import Unreachable
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
 from kvbus.client.transport.connection import Connection
@@ -61,8 +62,9 @@ T = TypeVar("T")
 class AsyncClient:
     """An asyncio client for one cluster. It is bound to one event loop, either the standard loop or uvloop.
 
-    Single-key operations start immediately and return a future. Operations that are issued in the same iteration of the
-    event loop are batched. A cancelled operation may still be applied.
+    Operations start immediately and return a future, and those on one key take effect in the order of the calls.
+    Operations that are issued in the same iteration of the event loop are batched. A cancelled operation may still be
+    applied.
 
     An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
     applied.
@@ -156,10 +158,13 @@ class AsyncClient:
         self._process = os.getpid()
         self._machine = self._make_machine(client_name=ASYNC_CLIENT_NAME, first_home=getrandbits(16))
         self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
-        self._modifying: KeyQueues[asyncio.Future[None]] = KeyQueues()
+        self._order = CallOrder(self._machine.submit)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
+
+    def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
+        return self._loop is loop or self._loop is None or os.getpid() != self._process
 
     async def __aenter__(self) -> Self:
         return self
@@ -275,6 +280,7 @@ class AsyncClient:
         """
         return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
 
+    @starts_at_once(_can_use)
     async def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
     ) -> list[GetReply | ClientError]:
@@ -295,6 +301,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
+    @starts_at_once(_can_use)
     async def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]:
@@ -315,6 +322,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
+    @starts_at_once(_can_use)
     async def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]:
@@ -335,6 +343,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
 
+    @starts_at_once(_can_use)
     async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
         """Read ``key``, call ``merge`` on its values and write the result with the context of the read.
 
@@ -361,6 +370,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.modify(self._caller, key, merge, options))
 
+    @starts_at_once(_can_use)
     async def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``.
 
@@ -411,6 +421,7 @@ class AsyncClient:
         scan = Scan(self._terms, prefix, with_values, page_keys, options, with_ttl)
         return AsyncEntries(scan, self._pages(scan))
 
+    @starts_at_once(_can_use)
     async def ping(self, **options: Unpack[NodeOptions]) -> None:
         """Check that a node responds. The client chooses the node.
 
@@ -422,6 +433,7 @@ class AsyncClient:
         """
         await self._perform(procedures.ping(self._caller, options))
 
+    @starts_at_once(_can_use)
     async def hello(self, **options: Unpack[NodeOptions]) -> Fields:
         """Describe one node of the cluster.
 
@@ -436,6 +448,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.hello(self._caller, ASYNC_CLIENT_NAME, options))
 
+    @starts_at_once(_can_use)
     async def topology(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's view of the topology.
 
@@ -450,6 +463,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.topology(self._caller, options))
 
+    @starts_at_once(_can_use)
     async def stats(self, **options: Unpack[NodeOptions]) -> Fields:
         """Fetch one node's statistics.
 
@@ -464,6 +478,7 @@ class AsyncClient:
         """
         return await self._perform(procedures.stats(self._caller, options))
 
+    @starts_at_once(_can_use)
     async def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
         """Send the administrative request ``admin.OPERATION`` to one node.
 
@@ -530,6 +545,7 @@ class AsyncClient:
         self._closed = True
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
+        self._order.close()
         self._wiring.close()
         self._loop = None
 
@@ -551,7 +567,7 @@ class AsyncClient:
             for entry in scan.on_page(await self._start(scan.next_page(FutureOperation))):
                 yield entry
 
-    async def _perform(self, procedure: Procedure[T], result: object = None) -> T:
+    async def _perform(self, procedure: Procedure[T], result: object = None, *, has_turn: bool = False) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
         while True:
             try:
@@ -564,24 +580,23 @@ class AsyncClient:
                 await asyncio.sleep(step.seconds)
                 result = None
             else:
-                result = await self._gather(cast("Sequence[BatchOperation]", step))
+                result = await self._gather(cast("Sequence[BatchOperation]", step), has_turn=has_turn)
 
     async def _perform_in_turn(self, procedure: Procedure[T], turn: Turn) -> T:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        queues, granted = self._modifying, loop.create_future()
+        order, granted = self._order, loop.create_future()
         try:
             waited: float | None = 0.0
-            if not queues.join(turn.place, granted):
+            if not order.join(turn.place, granted):
                 begun = monotonic()
                 await asyncio.wait([granted], timeout=turn.max_wait_seconds)
                 waited = monotonic() - begun if granted.done() else None
-            return await self._perform(procedure, waited)
+            return await self._perform(procedure, waited, has_turn=True)
         finally:
-            following = queues.leave(turn.place, granted)
-            if following is not None:
-                following.set_result(None)
+            order.leave(turn.place, granted)
+            self._flush_if_open(loop)
 
     def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         loop = asyncio.get_running_loop()
@@ -589,33 +604,38 @@ class AsyncClient:
             self._bind(loop)
         future: ReplyFuture[Any] = ReplyFuture(loop=loop)
         operation.future = future
-        full = self._machine.submit(operation)
+        full = self._order.submit(operation)
         if not self._flush_scheduled:
             self._schedule_flush(loop)
         if full:
             self._send(loop)
         return future
 
-    async def _gather(self, operations: Sequence[BatchOperation]) -> list[Outcome]:
+    async def _gather(self, operations: Sequence[BatchOperation], *, has_turn: bool = False) -> list[Outcome]:
+        """Run the operations, one chunk at a time. ``has_turn`` means that the caller has the turn on their key."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        for start in range(0, len(operations), CHUNK):
-            if self._closed:
-                for operation in operations[start:]:
-                    operation.outcome = Unreachable("the client was closed before the request was sent")
-                break
-            chunk = operations[start : start + CHUNK]
-            future: asyncio.Future[None] = loop.create_future()
-            gathering = PendingBatch(future, len(chunk))
-            for operation in chunk:
-                operation.gathering = gathering
-                if self._machine.submit(operation):
-                    self._send(loop)
-            self._schedule_flush(loop)
-            await future
-            if not self._closed and abort_if_unreachable(operations, start, start + CHUNK):
-                break
+        chunks = [operations[start : start + CHUNK] for start in range(0, len(operations), CHUNK)]
+        futures = [shared_future(loop, chunk) for chunk in chunks]
+        order, later = self._order, operations[CHUNK:]
+        submit: Callable[[Operation], bool] = self._machine.submit if has_turn else order.submit
+        try:
+            for chunk, future in zip(chunks, futures, strict=True):
+                for operation in chunk:
+                    if submit(operation):
+                        self._send(loop)
+                self._schedule_flush(loop)
+                if later and chunk is chunks[0]:
+                    order.defer(later)
+                    submit = order.submit_deferred
+                await future
+                if later and is_unreachable(chunk):
+                    order.withdraw(later, NOT_SENT)
+        except BaseException:
+            order.withdraw(later, "the batch was cancelled before the request was sent")
+            self._flush_if_open(loop)
+            raise
         return [cast("Outcome", operation.outcome) for operation in operations]
 
     def _bind(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -632,6 +652,11 @@ class AsyncClient:
         if not self._flush_scheduled:
             self._flush_scheduled = True
             loop.call_soon(self._flush)
+
+    def _flush_if_open(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Schedule a flush from clean-up code, which also runs when a pending call is garbage-collected."""
+        if not loop.is_closed():
+            self._schedule_flush(loop)
 
     def _flush(self) -> None:
         self._flush_scheduled = False

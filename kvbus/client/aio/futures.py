@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
 
@@ -99,3 +99,11 @@ class BatchOperation(Operation):
         gathering.left -= 1
         if not gathering.left and not gathering.future.done():
             gathering.future.set_result(None)
+
+
+def shared_future(loop: asyncio.AbstractEventLoop, operations: Sequence[BatchOperation]) -> asyncio.Future[None]:
+    """Return a future that completes when all of ``operations`` have an outcome."""
+    batch = PendingBatch(loop.create_future(), len(operations))
+    for operation in operations:
+        operation.gathering = batch
+    return batch.future

@@ -14,6 +14,7 @@ from kvbus.errors import ClientError, RequestTimeout
 
 CHUNK = 8192
 """The maximum number of operations of one batch that are in flight at a time."""
+NOT_SENT = "not sent, because no node responded to the earlier operations in the batch"
 
 
 class UnreadErrors:
@@ -50,16 +51,21 @@ def first_error(found: list[Outcome]) -> ClientError | None:
     return next((outcome for outcome in found if isinstance(outcome, ClientError)), None)
 
 
+def is_unreachable(chunk: Sequence[Operation]) -> bool:
+    """Return whether all operations of a completed chunk timed out or found no node."""
+    return all(isinstance(operation.outcome, Unreachable | RequestTimeout) for operation in chunk)
+
+
 def abort_if_unreachable(operations: Sequence[Operation], begin: int, end: int) -> bool:
     """Fail the operations from ``end`` on if all from ``begin`` to ``end`` timed out or were unreachable.
 
     Return whether that was the case. Each chunk of a long batch has the full deadline, so the timeouts would otherwise
     add up when no node responds.
     """
-    if not all(isinstance(operation.outcome, Unreachable | RequestTimeout) for operation in operations[begin:end]):
+    if not is_unreachable(operations[begin:end]):
         return False
     for operation in operations[end:]:
-        operation.outcome = Unreachable("not sent, because no node responded to the earlier operations in the batch")
+        operation.outcome = Unreachable(NOT_SENT)
     return True
 
 

@@ -37,7 +37,7 @@ class Pause(NamedTuple):
 class Turn(NamedTuple):
     """A step that waits for the client's earlier turns on ``place``, which is a keyspace and a key.
 
-    The procedure keeps its turn until it ends. It may take only one turn.
+    The procedure keeps its turn until it ends. It may take only one turn, and it must use no other key during it.
     """
 
     place: tuple[str, bytes]

@@ -7,8 +7,8 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from threading import Lock, get_ident
 
-from kvbus.client.api.modify_queues import KeyQueues
 from kvbus.client.api.procedures import Turn
+from kvbus.client.sync.modify_queues import KeyQueues
 
 
 class ModifyLocks:

@@ -1,0 +1,153 @@
+"""Per-key ordering of the asyncio calls that do not submit all of their operations at once.
+
+The state machine orders operations as they are submitted. Two kinds of calls submit operations later, while the caller
+continues:
+
+- A procedure that takes a turn on a key, such as ``modify``. Later operations on the key are held until it ends.
+- A batch of several chunks. Its unsent operations on a key are submitted early if a later call uses that key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from time import monotonic
+from typing import NamedTuple
+
+from kvbus.client.api.operation import Operation
+from kvbus.client.failures import Unreachable
+from kvbus.client.machine.timeouts import queue_timeout
+from kvbus.client.replies import Outcome
+
+Place = tuple[str, bytes]
+_DEADLINE_STEPS = 100
+"""Waiting time is rounded to this many steps per deadline, because only requests with equal deadlines share a frame."""
+
+
+class _Wait(NamedTuple):
+    since: float
+    timeout: asyncio.TimerHandle
+
+
+class CallOrder:
+    """Passes operations to the state machine in the order of the calls on each key.
+
+    Attributes:
+        submit: Submits a new operation, and returns whether a frame is full. It is the state machine's own method while
+            no turn or long batch is in progress, so that plain operations pay nothing.
+    """
+
+    def __init__(self, to_machine: Callable[[Operation], bool]) -> None:
+        self.submit = self._to_machine = to_machine
+        # The first item of each queue is the future of the turn in progress.
+        self._queues: dict[Place, deque[asyncio.Future[None] | Operation]] = {}
+        self._held: dict[Operation, _Wait] = {}
+        # The deferred operations of each key form a linked list, from the last one to the first.
+        self._last_deferred: dict[Place, Operation] = {}
+        self._deferred: dict[Operation, Operation | None] = {}
+
+    def join(self, place: Place, granted: asyncio.Future[None]) -> bool:
+        """Queue a turn, and return whether it starts immediately. Otherwise ``granted`` completes when it starts."""
+        self.submit_deferred(self._last_deferred.get(place))
+        queue = self._queues.setdefault(place, deque())
+        queue.append(granted)
+        self._select_submit()
+        return len(queue) == 1
+
+    def leave(self, place: Place, granted: asyncio.Future[None]) -> None:
+        """End or abandon a turn, and release the operations and the turn that waited only for it."""
+        queue = self._queues[place]
+        had_turn = queue[0] is granted
+        queue.remove(granted)
+        while had_turn and queue:
+            first = queue[0]
+            if not isinstance(first, Operation):
+                first.set_result(None)
+                break
+            queue.popleft()
+            self._release(first)
+        if not queue:
+            del self._queues[place]
+            self._select_submit()
+
+    def defer(self, operations: Sequence[Operation]) -> None:
+        """Reserve places for ``operations``. Pass each of them to ``submit_deferred`` or ``withdraw`` later."""
+        for operation in operations:
+            place = _place_of(operation)
+            self._deferred[operation] = self._last_deferred.get(place)
+            self._last_deferred[place] = operation
+        self._select_submit()
+
+    def submit_deferred(self, operation: Operation | None) -> bool:
+        """Submit an operation if it is still deferred, after the earlier deferred operations on its key.
+
+        Return whether a frame is full.
+        """
+        due: list[Operation] = []
+        while operation is not None and operation in self._deferred:
+            due.append(operation)
+            operation = self._deferred.pop(operation)
+        if not due:
+            return False
+        place, is_full = _place_of(due[0]), False
+        for each in reversed(due):
+            if each.outcome is None:
+                is_full = self._submit_or_hold(place, each)
+        if self._last_deferred[place] is due[0]:
+            del self._last_deferred[place]
+            self._select_submit()
+        return is_full
+
+    def withdraw(self, operations: Sequence[Operation], reason: str) -> None:
+        """Fail those of ``operations`` that are still deferred."""
+        for operation in operations:
+            if operation in self._deferred:
+                operation.settle(Unreachable(reason))
+                self.submit_deferred(operation)
+
+    def close(self) -> None:
+        """Fail all deferred and held operations."""
+        reason = "the client was closed before the request was sent"
+        self.withdraw(list(self._deferred), reason)
+        for operation in list(self._held):
+            self._fail_held(operation, Unreachable(reason))
+
+    def _select_submit(self) -> None:
+        self.submit = self._submit_in_order if self._queues or self._deferred else self._to_machine
+
+    def _submit_in_order(self, operation: Operation) -> bool:
+        if operation.key is None:
+            return self._to_machine(operation)
+        place = _place_of(operation)
+        self.submit_deferred(self._last_deferred.get(place))
+        return self._submit_or_hold(place, operation)
+
+    def _submit_or_hold(self, place: Place, operation: Operation) -> bool:
+        queue = self._queues.get(place)
+        if queue is None:
+            return self._to_machine(operation)
+        queue.append(operation)
+        seconds = operation.terms.deadline_ms / 1000
+        timeout = asyncio.get_running_loop().call_later(seconds, self._fail_held, operation, queue_timeout())
+        self._held[operation] = _Wait(monotonic(), timeout)
+        return False
+
+    def _release(self, operation: Operation) -> None:
+        """Submit a held operation with the remainder of its deadline."""
+        since, timeout = self._held.pop(operation)
+        timeout.cancel()
+        deadline_ms = operation.terms.deadline_ms
+        step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
+        waited_ms = int((monotonic() - since) * 1000) // step_ms * step_ms
+        operation.terms = operation.terms._replace(deadline_ms=max(1, deadline_ms - waited_ms))
+        self._to_machine(operation)
+
+    def _fail_held(self, operation: Operation, error: Outcome) -> None:
+        self._held.pop(operation).timeout.cancel()
+        self._queues[_place_of(operation)].remove(operation)
+        operation.settle(error)
+
+
+def _place_of(operation: Operation) -> Place:
+    return operation.terms.keyspace, operation.key or b""

@@ -1,0 +1,139 @@
+"""Coroutine methods that start when they are called, not when they are awaited.
+
+The method runs in the caller until it first has to wait, and a task runs the rest. Python 3.12 has eager tasks for this
+purpose, but Python 3.11 does not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+from kvbus.client.aio.futures import ReplyFuture
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Owner = TypeVar("Owner")
+
+
+class _CallFuture(ReplyFuture[T]):
+    """The future of a call.
+
+    A task that awaits it waits for a second future. The event loop keeps the awaited future alive until the task next
+    yields, which would delay the detection of batch errors that the caller discards.
+    """
+
+    __slots__ = ()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if not self.done():
+            completed: asyncio.Future[None] = self.get_loop().create_future()
+            self.add_done_callback(partial(_complete, completed))
+            try:
+                yield from completed
+            except asyncio.CancelledError:
+                self.cancel()
+                raise
+        return self.result()
+
+
+class _Started(Coroutine[Any, Any, T]):
+    """A coroutine that is already waiting for ``awaited``, wrapped so that a task can take it over."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], awaited: object) -> None:
+        self._coroutine = coroutine
+        self._awaited = [awaited]
+
+    def send(self, value: None, /) -> Any:
+        return self._awaited.pop() if self._awaited else self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        self._awaited.clear()
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        raise TypeError("only a task can continue a coroutine that has started")
+
+
+def starts_at_once(
+    can_use: Callable[[Any, asyncio.AbstractEventLoop], bool],
+) -> Callable[
+    [Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]], Callable[Concatenate[Owner, P], ReplyFuture[T]]
+]:
+    """Return a decorator that makes a coroutine method start at once and return a future.
+
+    All errors of the method are raised when the future is awaited. If no event loop is running, or ``can_use`` says
+    that the method's object cannot use the running loop, the call returns the coroutine without starting it.
+    ``asyncio.run`` and ``asyncio.run_coroutine_threadsafe`` depend on that.
+    """
+
+    def decorate(
+        method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]],
+    ) -> Callable[Concatenate[Owner, P], ReplyFuture[T]]:
+        @wraps(method)
+        def call(owner: Owner, /, *args: P.args, **kwargs: P.kwargs) -> ReplyFuture[T]:
+            coroutine, loop = method(owner, *args, **kwargs), _running_loop()
+            if loop is None or not can_use(owner, loop):
+                return cast("ReplyFuture[T]", coroutine)
+            return _start(coroutine, loop)
+
+        _mark_as_coroutine_function(call)
+        return call
+
+    return decorate
+
+
+def _mark_as_coroutine_function(function: object) -> None:
+    """Make ``unittest.mock`` and web frameworks treat ``function`` as a coroutine function."""
+    mark = vars(inspect).get("markcoroutinefunction")
+    if mark is not None:
+        mark(function)
+    else:
+        # Python 3.11 has only this private marker.
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def _start(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> ReplyFuture[T]:
+    future: _CallFuture[T] = _CallFuture(loop=loop)
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration as end:
+        future.set_result(end.value)
+    except Exception as error:
+        future.set_exception(error)
+    else:
+        task: asyncio.Task[T] = loop.create_task(_Started(coroutine, awaited))
+        task.add_done_callback(partial(_copy_outcome, future))
+        future.add_done_callback(lambda _: task.cancel())
+    return future
+
+
+def _copy_outcome(future: asyncio.Future[T], task: asyncio.Task[T]) -> None:
+    if task.cancelled():
+        future.cancel()
+        return
+    error = task.exception()
+    if future.done():
+        return
+    if error is None:
+        future.set_result(task.result())
+    else:
+        future.set_exception(error)
+
+
+def _complete(completed: asyncio.Future[None], _: object) -> None:
+    if not completed.done():
+        completed.set_result(None)
