@@ -1,4 +1,4 @@
-"""Detection of a full disk. A full disk makes an engine read-only, whereas any other disk error stops it."""
+"""Detection of a full disk. A full disk makes an engine read-only, whereas any other disk error stops the engine."""
 
 from __future__ import annotations
 

@@ -137,7 +137,10 @@ class EngineState:
         raise ShuttingDown("the engine is closed: open it again")
 
     def stall(self, is_stalled: bool) -> None:
-        """Begin or end a write stall, which rejects writes while unflushed memtables exhaust the memory budget."""
+        """Begin or end a write stall.
+
+        Writes are rejected during a stall, because unflushed memtables use too much memory.
+        """
         if is_stalled and not self._stalled:
             logger.error("the engine is read-only from LSN %d on: %s", self.applied_lsn, _STALLED)
         self._stalled = _STALLED if is_stalled else ""

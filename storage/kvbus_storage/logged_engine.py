@@ -1,4 +1,7 @@
-"""The base class of all engines, which exposes their LSNs, read-only state and Raft logs."""
+"""The base class of all engines, which exposes their LSNs, read-only state and Raft logs.
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The engine that keeps all data in memory, with a commit log on disk."""
+"""The engine that keeps all data in memory, with a commit log on disk.
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
+"""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ class Memtable:
         return list(map(self._records.get, keys))
 
     def look_up(self, keys: Sequence[bytes], below: Iterable[bytes | None]) -> Iterator[bytes | None]:
-        """Yield the entry for each of ``keys``, falling back to the corresponding item of ``below``."""
+        """Yield the entry for each of ``keys``. If ``keys[i]`` has no entry, yield item i of ``below`` instead."""
         return map(self._records.get, keys, below)
 
     def contains_none_of(self, keys: Iterable[bytes]) -> bool:
@@ -90,7 +90,10 @@ class Memtable:
         return size_bytes + _ENTRY_BYTES
 
     def add_all(self, found: Mapping[bytes, bytes], most_bytes: int) -> bool:
-        """Store ``found`` unless it exceeds ``most_bytes`` or any key exists, and return whether it was stored."""
+        """Store all records in ``found``, and return whether they were stored.
+
+        Nothing is stored if they exceed ``most_bytes`` or if any of their keys already has an entry.
+        """
         size_bytes = sum(map(len, found)) + sum(map(len, found.values()))
         if size_bytes > most_bytes or not self._records.keys().isdisjoint(found):
             return False
@@ -203,7 +206,10 @@ class Memtable:
         return count
 
     def evict(self, keys: deque[bytes], most: int, down_to_bytes: int) -> None:
-        """Pop and evict up to ``most`` of the queued ``keys``, until memory usage falls to ``down_to_bytes``."""
+        """Pop up to ``most`` keys from the queue ``keys`` and evict their entries.
+
+        Stop early when memory usage has fallen to ``down_to_bytes``.
+        """
         records, before, gone = self._records, len(self._records), 0
         over = self.memory_bytes - down_to_bytes
         while gone < over and most > 0 and keys:

@@ -14,7 +14,10 @@ SyncPolicy = Literal["batch", "interval", "none"]
 _MIB = 1 << 20
 _LEAST_WAITING_BYTES = 64 * _MIB
 _MANY_REMOVALS, _REMOVALS_AGE_S = 1000, 60.0
-"""A memtable with this many tombstones is flushed within this time, because the deleted data still uses disk space."""
+"""A memtable with at least ``_MANY_REMOVALS`` tombstones is flushed within ``_REMOVALS_AGE_S`` seconds.
+
+Until the flush, the deleted data still uses disk space.
+"""
 _POLICIES = ("batch", "interval", "none")
 _COMPRESSIONS = ("lz4", "zstd", "none")
 _MINIMUMS = {
@@ -183,7 +186,8 @@ class EngineOptions:
     def waiting_bytes(self) -> int:
         """The memory that frozen memtables may use before writes are rejected.
 
-        It has a fixed minimum, because the worker's start-up time does not shrink with the memory budget.
+        This limit has a fixed minimum. Memtables pile up while the worker process starts, and a smaller memory budget
+        does not make the worker start faster.
         """
         return max(self.memory_bytes, _LEAST_WAITING_BYTES)
 

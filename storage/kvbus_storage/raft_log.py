@@ -1,13 +1,13 @@
 """The Raft groups' logs, which are stored in the engine's commit log.
 
-During replay, a RAFT_ENTRY record replaces the group's entries from its first index onwards.
+During replay, a RAFT_ENTRY record replaces the group's entries from the record's first index onwards.
 
-Before a segment is deleted, each group with records in that segment is logged again. The new records contain the
-group's state, all unapplied entries, and the newest applied entries up to a size limit. All unapplied entries are
-needed because replaying only some would discard the later ones. Older applied entries remain only in memory, for
-lagging replicas, because their writes are already in the data.
+Before a segment is deleted, each group with records in that segment is written to the commit log again. The new records
+contain the group's state, all unapplied entries, and the newest applied entries up to a size limit. All unapplied
+entries must be included, because the replay of the new record discards any later entries. Older applied entries need no
+copy on disk, because their writes are already in the stored data. They remain in memory for lagging replicas.
 
-Source: FORMATS.md, "Log record"; the port, :mod:`kvbus.ports.raft_log`.
+Source: FORMATS.md, "Log record"; the interface, :mod:`kvbus.ports.raft_log`.
 """
 
 from __future__ import annotations
@@ -120,10 +120,11 @@ class RecoveredRaft:
                 yield Kind.APPLIED, encode_applied(number, group.applied, (), ())
 
     def detect_lost_records(self) -> None:
-        """Set ``lost_votes`` if the replay proves that durable records are missing from the end of the log.
+        """Set ``lost_votes`` if the replay proves that durable records are missing from the end of the commit log.
 
-        A flush rewrites each group's log before it removes old segments. If those records are lost, a group lacks its
-        beginning, or its log ends before the entries that the tables already contain.
+        The flag means that this node may have lost Raft entries or the record of votes that it cast. A flush writes
+        each group's Raft log again before it removes old segments. If those new records are lost, a group's Raft log
+        either lacks its beginning or ends before the entries that the tables already contain.
         """
         for number, group in self.groups.items():
             lacks_beginning = bool(group.offset and not group.offset_term)
@@ -283,13 +284,17 @@ class SegmentRaftLog:
         return {number: group.applied for number, group in self._groups.items() if group.applied}
 
     def leave_segments_before(self, base: int) -> bool:
-        """Queue copies of the Raft records still needed from segments before ``base``. Return whether any exist."""
+        """Queue copies of the Raft records that are still needed from the segments before ``base``.
+
+        Return True if any copies were queued.
+        """
         lagging = {
             number: group for number, group in self._groups.items() if group.oldest is not None and group.oldest < base
         }
         for number, group in lagging.items():
             unlogged = _carry_over_start(group, _CARRIED_BYTES // len(lagging))
-            # This skips the read-only check, because only this flush can free the space that writes need.
+            # Skip the read-only check. On a full disk, only the flush that needs these copies can free space for
+            # writes.
             undo = partial(_set_logged, group, group.oldest, group.unlogged)
             _set_logged(group, self._journal.segment, unlogged)
             for kind, payload in _records(number, group):
@@ -345,8 +350,8 @@ def _trim(group: Group, index: int, term: int) -> None:
 def _records(number: int, group: Group) -> Iterator[tuple[Kind, bytes]]:
     """Yield log records that reproduce a group, except for its applied index and its memory-only entries.
 
-    A RAFT_ENTRY is yielded even if there are no entries. A replay that starts in the middle of the log may have read
-    entries that were discarded, and the empty record removes them.
+    A RAFT_ENTRY record is yielded even if there are no entries. A replay that starts in the middle of the commit log
+    may have read entries that the group later discarded. The empty record removes those entries.
     """
     yield Kind.RAFT_STATE, _encode_state(number, group)
     gone = max(0, group.unlogged - group.offset)

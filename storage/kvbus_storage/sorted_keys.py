@@ -14,8 +14,9 @@ _FOLD_RATIO = 8
 class _Run:
     """The sorted keys that share one prefix.
 
-    New keys go into a short list, which is merged into the long list when it exceeds an eighth of that list's length. A
-    scan therefore sorts only the new keys and merges its two result ranges, instead of sorting all keys.
+    New keys go into a short list. The short list is merged into the long list once it exceeds an eighth of the long
+    list's length. A scan therefore sorts only the short list and merges the matching ranges of both lists, instead of
+    sorting all keys.
     """
 
     __slots__ = ("recent", "settled")

@@ -10,6 +10,8 @@ Invariants:
 - A segment is fsynced before the next segment is created.
 - A recovered segment is never appended to.
 
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
+
 Source: FORMATS.md, "Log record".
 """
 
@@ -43,8 +45,8 @@ _EARLY_WRITEBACK_BYTES = 64 << 10
 class CommitLog(EngineState):
     """The commit log of one engine, open for appending after the recovered records.
 
-    ``segment`` is the number of the newest segment. ``makes_spares`` is true if it would save time to prepare a spare,
-    which is a recycled, zeroed file for the next segment.
+    ``segment`` is the number of the newest segment. A *spare* is a recycled, zeroed file that is prepared for the next
+    segment. ``makes_spares`` is true if preparing spares would save time.
     """
 
     __slots__ = (
@@ -85,9 +87,10 @@ class CommitLog(EngineState):
         self.segment = tail.segment
         self._end = self._synced_end = tail.end
         self._opened_at = self._synced_at
-        # The size of each live closed segment, by segment number.
+        # Maps the number of each live closed segment to its size.
         self._closed_sizes = dict(tail.segment_sizes)
-        # Only batches after _first_lsn and bytes beyond _carried_bytes count towards the open segment's limits.
+        # Only batches after _first_lsn and bytes beyond _carried_bytes count towards the size and batch limits of the
+        # open segment.
         self._first_lsn = tail.last_lsn
         self._carried_bytes = 0
         # Preallocating with zeros only helps a log that is fsynced at every commit.
@@ -98,8 +101,8 @@ class CommitLog(EngineState):
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
         """Queue one record and return its LSN.
 
-        The caller must have called :meth:`check_writable` before it changed its in-memory state. ``undo`` reverts that
-        change, and is called if the disk has no space for the record.
+        The caller must call :meth:`check_writable` first, then change its in-memory state, and then call this method.
+        ``undo`` reverts the in-memory change, and is called if the disk has no space for the record.
         """
         self._kinds.append(kind)
         self._payloads.append(payload)
@@ -236,16 +239,16 @@ class CommitLog(EngineState):
         return has_segment and self._clock() - self._opened_at >= self._options.age_s(removals)
 
     def resume(self, lsn: Lsn, size_bytes: int) -> None:
-        """Count recovered segments towards the open segment's limits.
+        """Count recovered segments towards the size and batch limits of the open segment.
 
-        They contain ``size_bytes`` and the batches after ``lsn``.
+        The recovered segments have a total size of ``size_bytes`` and contain the batches after ``lsn``.
         """
         self._first_lsn, self._carried_bytes = lsn, -size_bytes
 
     def commit_carried_over(self) -> None:
-        """Commit and fsync records that were carried over from older segments.
+        """Commit and fsync records that were copied from older segments so that those segments can be deleted.
 
-        They do not count towards the open segment's limits.
+        The copied records do not count towards the size and batch limits of the open segment.
 
         Raises:
             ReadOnly, OSError: See :meth:`commit`.
@@ -260,8 +263,8 @@ class CommitLog(EngineState):
         """Close the open segment, open the next one, and return the closed segment's number and end offset.
 
         The queue must be empty. The closed segment gets no SEAL record, because the next segment's header records where
-        it ends. It also keeps its preallocated zeros, because a flush will soon delete it. If the disk is full, the
-        next segment is not created until it is needed.
+        the closed segment ends. The closed segment also keeps its preallocated zeros, because a flush will soon delete
+        the file. If the disk is full, the next segment is not created until it is needed.
 
         Raises:
             OSError: A write or an fsync failed. This is fatal.
@@ -301,14 +304,16 @@ class CommitLog(EngineState):
         return self._file
 
     def seal(self, *, needs_mark: bool = False) -> None:
-        """Append a SEAL record to the open segment, if any, and then fsync and close it.
+        """Append a SEAL record, which marks the end of a segment, and then fsync and close the open segment.
 
-        The queue must be empty. If the disk is full and ``needs_mark`` is false, the SEAL record is omitted, because
-        the next segment's header records where this segment ends.
+        Nothing is sealed if no segment is open. The queue must be empty.
+
+        If the disk is full and ``needs_mark`` is false, the SEAL
+        record is omitted, because the next segment's header records where this segment ends.
 
         Raises:
-            OSError: A write or an fsync failed. This is fatal, unless ``needs_mark`` is true and the disk had no space
-                for the SEAL record.
+            OSError: A write or an fsync failed. This is fatal, with one exception: ``needs_mark`` is true and the disk
+                had no space for the SEAL record.
         """
         if self._file is None:
             return
@@ -333,7 +338,7 @@ class CommitLog(EngineState):
         self.synced_lsn = self.last_lsn
 
     def release(self, *, keeps_fill: bool = False) -> None:
-        """Close the open segment without sealing it. ``keeps_fill`` keeps its preallocated zeros."""
+        """Close the open segment without a SEAL record. If ``keeps_fill`` is true, its preallocated zeros are kept."""
         if self._file is not None:
             self._file.close(keeps_fill=keeps_fill)
             self._file = None

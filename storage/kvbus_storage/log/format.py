@@ -1,5 +1,8 @@
 """The commit log's binary format: segment headers, records and the log base. This module performs no I/O.
 
+The log is a series of files called segments. The *log base* is the file ``log-base``, which names the oldest live
+segment. Each batch of writes has a log sequence number (LSN).
+
 Source: FORMATS.md, "Segment header", "Log record", "Log base".
 """
 
@@ -159,11 +162,11 @@ def find_proof_of_sync(tail: bytes, segment: int, offset: int) -> LogRecord | No
 
 
 def may_hold_raft_records(tail: bytes, offset: int, last_lsn: int) -> bool:
-    """Return whether a discarded log tail may have contained durable Raft entries or hard state.
+    """Return whether a discarded log tail may have contained durable Raft entries or hard state (term and vote).
 
     The tail starts at ``offset`` in its segment and follows ``last_lsn``. Data records are skipped using the lengths in
-    their headers. An unrecognisable header may have belonged to a Raft record. A torn write is not a loss, because
-    neither it nor any later record was ever durable.
+    their headers. An unrecognisable header counts as a possible Raft record. A torn write does not count, because
+    neither the torn record nor any later record was ever durable.
     """
     at, end = 0, len(tail.rstrip(b"\0"))
     while at < end and not _is_torn(tail, at, offset, RECORD_HEAD_BYTES):

@@ -39,7 +39,7 @@ class RaftEntries(NamedTuple):
 
 
 class RaftState(NamedTuple):
-    """The payload of a RAFT_STATE: a group's term, its vote and the start of its log.
+    """The payload of a RAFT_STATE record: a Raft group's term, its vote and the start of its log.
 
     The log starts after entry ``offset``, whose term is ``offset_term``. If ``is_forgotten`` is true, all state of the
     group has been deleted.
@@ -54,10 +54,11 @@ class RaftState(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """The payload of an APPLIED: the writes from applying the entries of ``group`` up to index ``last``.
+    """The payload of an APPLIED record: the writes from applying the Raft entries of ``group`` up to index ``last``.
 
-    The batch covers the entries since the previous APPLIED record. Because the writes are logged, a flush needs no
-    state machine, and recovery never applies an entry that had not been applied before.
+    The batch covers the entries since the previous APPLIED record. Logging the resulting writes has two benefits. A
+    flush can build tables without running the Raft state machine, and recovery never applies an entry that had not been
+    applied before.
     """
 
     group: int

@@ -1,4 +1,4 @@
-"""Readers for one log segment. They read a window at a time, so that recovery and flushes need little memory.
+"""Readers for one log segment. They read one window of bytes at a time, so recovery and flushes need little memory.
 
 Source: FORMATS.md, "Log record".
 """
@@ -51,8 +51,8 @@ def read_records_reversed(
 ) -> Iterator[LogRecord]:
     """Yield the records before offset ``end``, newest first, stopping at the first invalid record.
 
-    A first pass locates the records, and calls ``give_way`` between windows. Nothing is yielded if the chain of record
-    lengths does not end exactly at ``end``.
+    A first pass locates the records by following their lengths. That pass calls ``give_way`` between windows, to let
+    other processes use the CPU. Nothing is yielded if the last record does not end exactly at ``end``.
     """
     starts = _record_starts(file, end, give_way)
     while starts:

@@ -1,4 +1,7 @@
-"""Crash recovery: replay the commit log from its base, and distinguish a torn tail from corruption.
+"""Crash recovery: replay the commit log, and distinguish a torn tail from corruption.
+
+The replay starts at the *base*, which is the oldest live segment. The memory engine stores the base's number in the
+file ``log-base``, called the log base. A *torn tail* is a final write that a crash left incomplete.
 
 Source: FORMATS.md, "Recovery".
 """
@@ -52,7 +55,7 @@ class LogTail:
     """The offset at which the newest segment's records end, or 0 if there is no segment."""
     last_lsn: Lsn
     segment_sizes: Mapping[int, int]
-    """The size of each live segment, by segment number."""
+    """Maps the number of each live segment to its size."""
     lost_votes: bool = False
     """Whether the discarded tail may have contained completely written Raft entries or votes."""
 
@@ -104,8 +107,8 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         end, last_lsn, torn = _replay_segment(disk, segment, known_end, header.last_lsn, sink)
         sizes[segment] = end
     if segments:
-        # A killed process may have left records, or a segment's directory entry, that were never fsynced. Reads will
-        # now see those records and the next segment's header will refer to them, so they must be durable.
+        # A killed process may have left records, or a segment's directory entry, that were never fsynced. Make them
+        # durable now, because reads will see those records and the next segment's header will refer to them.
         disk.sync(segment_name(segments[-1]))
         disk.sync_folder()
     return LogTail(

@@ -32,9 +32,10 @@ def rewrite_log(
     *,
     options: EngineOptions,
 ) -> LogTail:
-    """Replace the log that ends at ``tail`` with the ``live`` records and ``others``, and return its new end.
+    """Replace the log that ends at ``tail`` with a shorter log, and return the end of the new log.
 
-    If the disk is full, the old log is kept.
+    The new log contains the ``live`` data and the further log records in ``others``. If the disk is full, the old log
+    is kept.
 
     Raises:
         OSError: The disk failed.

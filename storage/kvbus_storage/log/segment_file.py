@@ -1,7 +1,8 @@
 """Creation of log segment files, either from scratch or by recycling the zeroed file of a flushed segment.
 
-A recycled file (a spare) can be prepared before its segment starts. Its directory entry is durable and its blocks are
-allocated, so the file system has no metadata to journal when the segment is started or fsynced.
+A recycled file is called a *spare*, and can be prepared before its segment starts. A spare already has a durable
+directory entry and allocated blocks. The file system therefore has no metadata to journal when the segment is started
+or fsynced.
 
 Source: FORMATS.md, "Segment header".
 """

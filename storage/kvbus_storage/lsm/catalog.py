@@ -1,4 +1,7 @@
-"""The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``."""
+"""The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``.
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_pl
 logger = logging.getLogger(__name__)
 
 _MANIFEST_BYTES = 1 << 20
-"""The minimum size at which the manifest is rolled. A manifest that starts out large may double first."""
+"""The minimum size at which the manifest is replaced by a new one that holds only the current state.
+
+A manifest that starts out large may double in size before it is replaced.
+"""
 
 
 class Catalog:
@@ -101,7 +107,10 @@ class Catalog:
             finalize(tables[number].file, self._on_table_released, number).atexit = False
 
     def hide(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> None:
-        """Apply ``(table number, start, end)`` range deletions in memory. The log or a later edit persists them."""
+        """Apply the range deletions ``(table number, start, end)`` in memory only.
+
+        The commit log or a later manifest edit makes them durable.
+        """
         self.levels = self.levels.without(hidden)
 
     def allocate_number(self) -> int:
@@ -115,10 +124,10 @@ class Catalog:
         return [table.number for table in self.levels.tables() if isinstance(table, DamagedTable)]
 
     def remove_leftovers(self) -> None:
-        """Delete orphaned table files, whose numbers are never reused. No job may be writing tables.
+        """Delete orphans, which are table files that the manifest does not list. No job may be writing tables.
 
-        While any table is corrupt, only orphans written by this process are deleted, because an operator may be able to
-        recover data from the others.
+        The numbers of orphans are never reused. While any table is corrupt, only the orphans that this process wrote
+        are deleted, because an operator may be able to recover data from older orphans.
 
         Raises:
             OSError: The disk is full or has failed. A later call can delete the remaining files.
@@ -166,7 +175,8 @@ class Catalog:
 
     def _roll(self) -> None:
         manifest = write_manifest(self._disk, self._number + 1, self._full_state())
-        # The new manifest is complete and may become the only one, so its number must not be written again.
+        # The new manifest is complete and may become the only one, so a retry must not overwrite it. Advance the number
+        # now.
         self._number += 1
         try:
             make_current(self._disk, self._number)
@@ -201,7 +211,9 @@ def remove_files(disk: Disk, names: Iterable[str]) -> None:
 
 
 def open_catalog(disk: Disk, cache: BlockCache, first_base: Callable[[], int]) -> Catalog:
-    """Read the manifest and open its tables. If there is no manifest, ``first_base`` supplies the log base.
+    """Read the manifest and open its tables.
+
+    If there is no manifest, ``first_base`` supplies the number of the oldest live log segment.
 
     Raises:
         CorruptionError: The manifest is corrupt or missing, or a table is missing.

@@ -20,7 +20,8 @@ _READ_BYTES = 128 << 10
 _READ_BLOCKS = 64
 """The maximum number of blocks per read.
 
-Many more highly compressed blocks would fit in ``_READ_BYTES``, and each input run keeps one read in memory.
+``_READ_BYTES`` alone would not bound memory use. Far more blocks fit into it if they are highly compressed, and each
+input run keeps the blocks of one read in memory.
 """
 
 

@@ -1,10 +1,12 @@
 """The compaction picker for levelled compaction. This module performs no I/O.
 
-The picker chooses a bounded part of the level that is furthest above its target size, or tables with many tombstones.
+The picker chooses either a bounded part of the level that is furthest above its target size, or tables with many
+tombstones.
 
-Guards are keys that divide levels 0 and 1 into intervals. Level 0 is scored by its depth, which is the number of runs
-that overlap in one interval. A compaction from level 0 therefore takes one interval rather than all of level 1. If the
-interval has many runs, it takes the oldest.
+A *run* is a sorted sequence of tables that do not overlap. *Guards* are keys that divide levels 0 and 1 into intervals.
+Level 0 is scored by its *depth*, which is the number of runs that overlap in one interval. A compaction from level 0
+therefore takes one interval rather than all of level 1. If the interval has many runs, the compaction takes only the
+oldest runs.
 """
 
 from __future__ import annotations
@@ -56,8 +58,8 @@ class Compaction:
 class ManualCompaction:
     """A manual compaction, which moves all data into the deepest non-empty level, one level at a time.
 
-    It takes only the tables that a level has when the compaction reaches it, so it finishes even under continuous
-    writes.
+    On reaching a level, the compaction notes the tables in that level and ignores any that are added later. It
+    therefore finishes even under continuous writes.
     """
 
     def __init__(self) -> None:
@@ -126,7 +128,10 @@ class CompactionPicker:
         return (candidate for candidate in candidates if not _includes_any(candidate.tables, avoid))
 
     def depth(self, levels: Levels, avoid: Collection[int] = ()) -> int:
-        """Return the maximum number of overlapping level 0 runs that are not separated by a table in ``avoid``."""
+        """Return the depth of level 0, which is the largest number of runs that overlap in one guard interval.
+
+        Only consecutive runs are counted. A run that has a table from ``avoid`` in the interval resets the count.
+        """
         depths = [0] * (len(levels.guards) + 1)
         deepest = 0
         for run in levels.level(0):
@@ -165,8 +170,9 @@ class CompactionPicker:
     def _level0_candidates(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
         """Yield a level 0 compaction for each guard interval, deepest interval first.
 
-        Each includes the overlapping level 1 tables. If an interval has many runs, only the oldest are taken. If tables
-        in ``avoid`` block the compaction, the longest unblocked sequence of runs is merged within level 0 instead.
+        Each compaction includes the overlapping level 1 tables. If an interval has many runs, only the oldest runs are
+        taken. Tables in ``avoid`` can block the compaction. In that case, the longest unblocked sequence of runs is
+        merged within level 0 instead.
         """
         guards, runs = levels.guards, levels.level(0)
         for depth, _, interval in sorted(self._intervals(levels), reverse=True):
@@ -217,7 +223,7 @@ def choose_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
 
     No interval of level 1 holds much more than ``guard_bytes``. The number of guards is limited to four times the
     number that a full level 1 needs. Beyond that limit, the guards with the least data in their two adjacent intervals
-    are removed first. Such guards arise when the workload moves to other keys.
+    are removed first. A guard is left with little data around it when the workload moves to other keys.
     """
     found = list(levels.guards)
     for run in levels.level(1):

@@ -3,6 +3,8 @@
 A read searches the active memtable, the frozen (immutable) memtables, the row cache and the tables, in that order. A
 full memtable is frozen together with its log segment, and a worker builds tables from the segment. If the memtable's
 keys were frequently overwritten, its records then move to the row cache.
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations
@@ -41,14 +43,18 @@ _MAX_SEGMENTS = 32
 _LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
 _FREED_FOR_EACH_BYTE = 4
-"""Python's object overhead makes a small record several times larger in memory than in the log."""
+"""The bytes of unused memtables to free for each byte that is committed.
+
+Python's object overhead makes a small record several times larger in memory than in the log.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
     """The result of recovery.
 
-    ``segments`` lists the log segments that back the active memtable. ``drops`` lists the unflushed range deletions.
+    ``segments`` lists the log segments that hold the active memtable's writes. ``drops`` lists the unflushed range
+    deletions.
     """
 
     tail: LogTail
@@ -99,7 +105,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             disk, options, worker, self._log, self._memtables, self._catalog, self._raft, clock=clock
         )
         self._maintenance.drops += recovered.drops
-        # The closed segments that back the active memtable.
+        # The closed log segments that hold writes of the active memtable.
         self._segments = recovered.segments
         frozen = self._memtables.frozen
         flushed_lsn = frozen[0].lsn if frozen else self._catalog.flushed_lsn
@@ -217,7 +223,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self.flush()
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Register a callback for when a memtable or its segment is full. It must call :meth:`flush_due` soon."""
+        """Register a callback for when a memtable or its segment is full.
+
+        The callback must ensure that :meth:`flush_due` is called soon.
+        """
         self._on_full = act
 
     @property
@@ -315,7 +324,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
         active = self._memtables.active
         known = len(active)
-        # The caller's previous records may come from older layers, but undo needs this memtable's own entries.
+        # Do not pass on the caller's ``previous`` records. They may come from frozen memtables or tables, whereas a
+        # rollback must restore the active memtable's own entries.
         undo = active.put(keys, records)
         if len(active) > known:
             self._row_cache.invalidate(keys)

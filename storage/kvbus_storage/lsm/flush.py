@@ -1,6 +1,6 @@
 """The flush job, which builds tables from closed log segments.
 
-It runs in the worker, and reads the segment files instead of the node's memtable.
+The job runs in the worker process, so it reads the segment files instead of the node's memtable.
 """
 
 from __future__ import annotations

@@ -18,9 +18,10 @@ logger = logging.getLogger(__name__)
 
 
 class Installer:
-    """Applies version edits to the catalog. ``failures`` counts the failed jobs and edits.
+    """Applies version edits, which are changes to the set of live tables, to the catalog.
 
-    ``is_busy`` is true while the worker runs a job, whose output tables must not be mistaken for orphans.
+    ``failures`` counts the failed jobs and edits. ``is_busy`` is true while the worker runs a job. The manifest does
+    not list that job's output tables yet, but they must not be deleted as orphans.
     """
 
     def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Throttle) -> None:
@@ -42,7 +43,7 @@ class Installer:
         return not self._has_leftovers and self.attempt(self._catalog.ensure_manifest) is None
 
     def install(self, edit: VersionEdit) -> None:
-        """Apply an edit, and then update the guards to fit the new tables if disk space allows.
+        """Apply an edit. Then, if disk space allows, update the guards (the keys at which tables are split).
 
         Raises:
             CorruptionError: A new table cannot be read.

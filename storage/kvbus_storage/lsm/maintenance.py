@@ -4,6 +4,8 @@ The worker runs one job at a time, and flushes take priority over compactions::
 
     idle ──submit──▶ busy ──result──▶ append a manifest edit, then delete the old files ──▶ idle
                        └────error──▶ delete the partial output; the next poll retries
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations
@@ -116,7 +118,8 @@ class Maintenance:
             return False
         frozen = waiting[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
-            # The next segment must exist before this one is deleted, and the disk has no space for it.
+            # A flush deletes the memtable's segment, so the next segment must exist first. The disk has no space for
+            # the next segment.
             return False
         task = FlushTask(disk=self._disk, segments=frozen.segments, output=self._output(frozen.lsn, level=0))
         self._submit(flush, task, partial(self._on_flush_done, frozen))
@@ -132,7 +135,8 @@ class Maintenance:
         picked = self._pick()
         if picked is None:
             return False
-        # The output omits the deleted ranges, so its LSN is chosen to exempt it from range deletions still in the log.
+        # The output already omits the deleted ranges. A range deletion applies only to tables with a lower LSN, so give
+        # the output an LSN that exempts it from the range deletions that are still in the log.
         lsns = [drop.lsn for drop in self.drops if drop.lsn <= self._log.synced_lsn]
         lsns += [table.meta.lsn for table in picked.tables]
         inputs = [[Input(number=table.number, hidden=table.hidden) for table in run] for run in picked.runs]
@@ -148,7 +152,11 @@ class Maintenance:
         return True
 
     def _pick(self) -> Compaction | None:
-        """Return the next compaction that needs the worker. Trivial moves are applied at once, several per edit."""
+        """Return the next compaction that needs the worker.
+
+        A trivial move only changes a table's level and needs no worker. Such moves are applied here at once, several
+        per manifest edit.
+        """
         levels, moves = self._catalog.levels, dict[int, AddedTable]()
         while picked := self._picker.pick(levels, self._damaged, self.order):
             if not picked.moves or len(moves) == _MOVES_PER_EDIT:
@@ -159,7 +167,7 @@ class Maintenance:
         if moves:
             if self._installer.attempt(partial(self._install, VersionEdit(added=list(moves.values())))) is not None:
                 return None
-            # Pick again, because the edit may have changed the guards.
+            # Pick again, because the edit may have changed the guards (the keys at which tables are split).
             picked = self._picker.pick(self._catalog.levels, self._damaged, self.order)
             if picked is not None and picked.moves:
                 return None
@@ -173,7 +181,7 @@ class Maintenance:
         ingestion = self._ingests.take()
         if ingestion is None:
             return False
-        # The output records the newest LSN, so that LSN must not be reused after a power failure.
+        # The output tables record the newest LSN. Sync the log, so that this LSN is not reused after a power failure.
         self._log.sync()
         task = IngestTask(disk=self._disk, files=ingestion.files, output=self._output(self._log.last_lsn, level=1))
         self._submit(ingest, task, partial(self._on_ingest_done, ingestion))
@@ -285,7 +293,7 @@ class Maintenance:
                 self._start_next_job()
 
     def _on_compaction_done(self, task: CompactionTask, target_level: int, number: int, outcome: Outcome) -> None:
-        # The task has only table numbers. A reference to an input table would delay the deletion of its file.
+        # The task holds only table numbers. A reference to an input table would delay the deletion of the table's file.
         known = {each.number: each.hidden for run in task.runs for each in run}
         self._installer.is_busy = False
         self.compaction_seconds += self._clock() - self._submitted_at

@@ -1,10 +1,10 @@
-"""The manifest, which is a log of version edits that records the engine's live files.
+"""The manifest, which records the engine's live files as a log of atomic changes, called version edits.
 
 Invariants:
 
-- An edit is fsynced before any file that it makes obsolete is deleted.
-- A new manifest is complete and fsynced, including its directory entry, before the previous one is deleted.
-- The deletion of the previous manifest is durable before an edit is appended to the new one.
+- An edit is fsynced before any file that the edit makes obsolete is deleted.
+- A new manifest is complete and fsynced, including its directory entry, before the previous manifest is deleted.
+- The deletion of the previous manifest is durable before an edit is appended to the new manifest.
 
 Source: FORMATS.md, "Manifest".
 """
@@ -203,7 +203,10 @@ def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
 
 
 def _check_tail(data: bytes, number: int, offset: int) -> None:
-    """Raise ``CorruptionError`` if a valid record follows the invalid one. Otherwise, log a torn write."""
+    """Handle the invalid record at ``offset``.
+
+    Raise ``CorruptionError`` if a valid record follows it. Otherwise, log it as a torn write.
+    """
     name = manifest_name(number)
     for after in range(offset + 1, len(data) - RECORD_HEAD_BYTES):
         if read_record(data, number, after) is not None:

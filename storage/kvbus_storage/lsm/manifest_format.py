@@ -46,9 +46,11 @@ class AddedTable:
 class VersionEdit:
     """A version edit, which is an atomic change to the engine's set of live files.
 
-    ``hidden`` lists range deletions as ``(table, start, end)``. ``base`` is the oldest live log segment, and
-    ``flushed_lsn`` is the newest LSN in the tables. ``guards`` is the complete, sorted list of guards. Each of these
-    last three fields is None if it is unchanged.
+    ``hidden`` lists range deletions as ``(table, start, end)``. The following fields are None if they are unchanged:
+
+    - ``base`` is the oldest live log segment.
+    - ``flushed_lsn`` is the newest log sequence number (LSN) in the tables.
+    - ``guards`` is the complete, sorted list of the keys at which tables are split.
     """
 
     added: list[AddedTable] = field(default_factory=list[AddedTable])

@@ -20,10 +20,11 @@ _LEAST_FREED, _FREED_SHARE, _MOST_FREED_AT_ONCE, _USUAL_ENTRY_BYTES = 512, 32, 6
 
 @dataclass(slots=True, eq=False)
 class FrozenMemtable:
-    """An immutable memtable with the batches up to ``lsn``, and the ``(number, end)`` log segments that back it.
+    """An immutable memtable that contains the batches up to ``lsn``.
 
-    ``applied`` maps each Raft group to the last index whose writes are in this memtable or in older data.
-    ``in_snapshot`` is true if a snapshot may still read the memtable.
+    ``segments`` lists the log segments that hold the same batches, as ``(number, end offset)``. ``applied`` maps each
+    Raft group to the last index whose writes are in this memtable or in older data. ``in_snapshot`` is true if a
+    snapshot may still read the memtable.
     """
 
     memtable: Memtable
@@ -106,9 +107,10 @@ class Memtables:
             self.flushed, self._is_flushed_hot = flushed.memtable, flushed.memtable.is_hot
 
     def drain_flushed(self, most: int) -> dict[bytes, bytes]:
-        """Remove up to ``most`` entries from the most recently flushed memtable.
+        """Remove up to ``most`` entries from the most recently flushed memtable, and return those worth caching.
 
-        Return the records that have not been superseded. Return none if the memtable's keys were rarely overwritten.
+        The result omits records that a newer write has superseded. It is empty if the memtable's keys were rarely
+        overwritten.
         """
         if self.flushed is None:
             return {}

@@ -13,7 +13,8 @@ from kvbus_storage.log.format import segment_name, segment_number
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 
-# A spare uses disk space, and flushes wait while it is zeroed. Beyond this size, the log preallocates for itself.
+# A spare is a recycled, zeroed file for the next log segment. It uses disk space, and flushes wait while it is zeroed,
+# so its size is limited. Beyond this size, the log preallocates the zeros itself.
 _MOST_SPARE_BYTES = 64 << 20
 
 
@@ -21,9 +22,11 @@ _MOST_SPARE_BYTES = 64 << 20
 class SweepTask:
     """The arguments of a sweep job. ``names`` lists files that neither the manifest nor any reader needs.
 
-    If ``spare`` is a segment number and that segment does not exist yet, the last file is recycled as its zeroed file,
-    of at most ``spare_bytes``. ``one_by_one`` fsyncs the directory after each deletion. This is slower, but freeing the
-    blocks of many files at once would delay the log's fsyncs.
+    ``spare`` may give the number of a future log segment. If that segment does not exist yet, the last file in
+    ``names`` is zeroed and becomes the segment's file, with a size of at most ``spare_bytes``.
+
+    If ``one_by_one`` is true, the directory is fsynced after each deletion. This is slower, but freeing the blocks of
+    many files at once would delay the log's fsyncs.
     """
 
     disk: Disk

@@ -89,7 +89,7 @@ class _Replay:
         self._memtable_bytes = memtable_bytes
         self._segment = 0
         self._lsn = Lsn(0)
-        # The first segment of each memtable except the oldest.
+        # The number of the first log segment of each memtable. The oldest memtable has no entry.
         self._cuts: list[int] = []
         self.drops: list[RangeTombstone] = []
 

@@ -14,20 +14,20 @@ from kvbus_storage.memtable import Memtable
 
 _SPARE_SHARE = 64
 _AT_ONCE, _FOR_EACH = 1024, 4
-"""One call evicts at most ``_AT_ONCE`` records or ``_FOR_EACH`` per added record, whichever is more."""
+"""One call evicts at most ``_AT_ONCE`` records, or ``_FOR_EACH`` records per added record if that is more."""
 _FULL_SHARE, _CHANCE = 32, 0.25
 """When less than 1/32 of the capacity is free, a record found by a read is admitted with probability 0.25."""
 
 
 class RowCache:
-    """A cache of records whose keys are in no memtable. The caller must invalidate a key when it is written.
+    """A cache of records whose keys are in no memtable. The caller must invalidate a key when the key is written.
 
     ``get`` returns the cached record or None. Records beyond ``capacity_bytes`` are evicted incrementally. If new
-    records are much larger than the evicted ones, the cache can exceed ``most_bytes``. Its entire contents then move to
-    ``to_free``, to be freed incrementally.
+    records are much larger than the evicted ones, the cache can exceed ``most_bytes``. The cache's entire contents then
+    move to ``to_free``, to be freed incrementally.
 
     A full cache admits a random quarter of the records that reads find. A frequently read record is therefore admitted
-    soon, whatever the access pattern, and a record that is read once rarely displaces it.
+    soon, whatever the access pattern. A record that is read only once rarely displaces a frequently read record.
     """
 
     __slots__ = ("_draw", "_most_bytes", "_order", "_table", "_to_free", "capacity_bytes", "get")

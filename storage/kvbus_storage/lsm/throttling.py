@@ -1,4 +1,7 @@
-"""Throttling of flushes, compactions and writers, so that none starves the others. This module performs no I/O."""
+"""Throttling of flushes, compactions and writers, so that none starves the others. This module performs no I/O.
+
+The *depth* of level 0 is the number of its sorted runs that overlap.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Callable
 from kvbus_storage.options import EngineOptions
 
 _WAITING, _DEEP = 3, 4
-"""Writers are slowed beyond ``_WAITING`` frozen memtables, or a level 0 depth of ``_DEEP * level0_runs``."""
+"""Writers are slowed if over ``_WAITING`` memtables are frozen or level 0 is deeper than ``_DEEP * level0_runs``."""
 _REST_SECONDS, _LONGEST_REST_SECONDS = 0.0033, 0.1
 _DOUBLINGS = 6
 _MOSTLY_FULL, _LAST_REST_SECONDS = 0.7, 0.5
@@ -82,5 +85,8 @@ class Throttle:
 
 
 def _pause_seconds(too_many: float) -> float:
-    """Return the pause in seconds for a backlog that is ``too_many`` above its threshold, or 0 if it is not above."""
+    """Return the pause in seconds for a backlog that exceeds its threshold by ``too_many``.
+
+    The pause is 0 if the backlog does not exceed the threshold.
+    """
     return min(_REST_SECONDS * (2 ** min(max(too_many, 0), _DOUBLINGS) - 1), _LONGEST_REST_SECONDS)

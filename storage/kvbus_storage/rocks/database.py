@@ -196,8 +196,8 @@ def open_database(folder: Path, options: EngineOptions) -> Database:
 class DatabaseView:
     """A view of the data at the time when the iterator ``place`` was created.
 
-    RocksDB iterators do not see later writes. All reads share this one iterator, because the iterators that the binding
-    creates from a snapshot do see later writes.
+    An ordinary RocksDB iterator does not see later writes, so all reads of the view share this one iterator. A RocksDB
+    snapshot would not work, because the iterators that the Python binding creates from a snapshot do see later writes.
     """
 
     def __init__(self, place: RdictIter, folder: str) -> None:

@@ -3,6 +3,8 @@
 Applied changes wait in :attr:`RocksJournal.changes`, which overlays the database. A commit writes them atomically
 together with the newest LSN, so a failed commit has nothing to roll back in the database. Any error other than a full
 disk stops the journal permanently.
+
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations
@@ -158,7 +160,7 @@ class RocksJournal(EngineState):
         self.applied_lsn = self.last_lsn
 
     def _has_space(self) -> bool:
-        """Check for free disk space by rewriting the current LSN."""
+        """Check for free disk space with a harmless write, which stores the current LSN again."""
         try:
             self._database.write({}, {_LSN_KEY: self.last_lsn.to_bytes(8, "little")})
         except OSError as error:

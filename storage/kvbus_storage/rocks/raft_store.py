@@ -34,7 +34,7 @@ class RaftStore:
 
     def __init__(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
         self.recovered = RecoveredRaft({})
-        # The lowest appended index of each changed group, or None if no entries were appended to it.
+        # Maps each changed group to the lowest index that was appended, or to None if no entries were appended.
         self._touched: dict[int, int | None] = {}
         self._load(notes)
         # The first and last index of each group in the database.

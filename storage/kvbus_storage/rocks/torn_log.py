@@ -3,8 +3,8 @@
 RocksDB discards the final record only if it is truncated. However, a power failure can also persist the last sectors of
 a record without its first sectors.
 
-The log is a sequence of 32 KiB blocks that contain whole records or fragments. Each consists of a masked CRC-32C, a
-length, a type and the payload.
+The log is a sequence of 32 KiB blocks that contain whole records or fragments. A record or fragment has a masked
+CRC-32C, a length, a type and the payload.
 
 Source: RocksDB's wiki, "Write Ahead Log File Format"; ``db/log_format.h``.
 """

@@ -28,7 +28,11 @@ class Blocks(list[DataBlock | None]):
 
 
 Queued: TypeAlias = "tuple[DataBlock, ref[Blocks], int, int]"
-"""A block, a weak reference to its table's block list, its index in that list, and its globally unique number."""
+"""A cache entry.
+
+It holds the block, a weak reference to the block list of the block's table, the block's index in that list, and a
+number that identifies the block among all tables.
+"""
 
 
 class BlockCache:

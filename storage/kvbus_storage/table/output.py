@@ -1,4 +1,7 @@
-"""The output stage of background jobs, which writes sorted entries as size-limited tables split at the guards."""
+"""The output stage of background jobs, which writes sorted entries as tables of limited size.
+
+Tables are also split at the *guards*, which are keys that bound the amount of data that one compaction reads.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ class OutputPlan:
     """The settings for writing a sequence of tables, which are numbered consecutively from ``first_number``.
 
     A table ends before each key in the sorted ``guards``. It also ends when it has ``table_bytes`` of keys and records,
-    or many tombstones. ``lsn`` is the LSN of the newest batch that the tables may contain. Each fsync covers about
-    ``sync_bytes``. ``give_way`` is called between blocks.
+    or many tombstones. ``lsn`` is the log sequence number of the newest batch that the tables may contain. Each fsync
+    covers about ``sync_bytes``. ``give_way`` is called between blocks, to let other processes use the CPU.
     """
 
     first_number: int

@@ -1,5 +1,7 @@
 """The SSTable writer, which turns sorted entries into an fsynced file.
 
+Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
+
 Source: FORMATS.md, "Table".
 """
 
@@ -26,7 +28,10 @@ from kvbus_storage.table.format import (
 from kvbus_storage.tombstone import REMOVED
 
 SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
-"""The number of bytes per write and fsync. An fsync of another file has to wait for the bytes that are in flight."""
+"""The number of bytes per write and fsync.
+
+The number is limited because an fsync of another file has to wait for the bytes that are in flight.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

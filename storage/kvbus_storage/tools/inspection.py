@@ -1,4 +1,4 @@
-"""Human-readable inspection of a log segment, table, manifest or log base."""
+"""Human-readable inspection of a log segment, a table, a manifest or the file ``log-base``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def inspect(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
 
 
 def _kind(file: ReadFile, name: str) -> bytes | None:
-    """Return the magic bytes that identify the file's type. If they are corrupt, infer them from the file name."""
+    """Return the magic bytes that identify the file's type. If they are corrupt, infer the type from the file name."""
     front = file.read(0, _MAGIC_BYTES)
     if front in (_LOG, _BASE, _MANIFEST):
         return front

@@ -40,7 +40,8 @@ class LogVerification:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
             return
         last = self._there[-1]
-        # A base segment other than segment 1 had a complete header before it became the base.
+        # The base is the oldest live segment. Unless it is segment 1, it had a complete header before it became the
+        # base.
         may_be_incomplete = last > self._base or self._base == 1
         incomplete = last if may_be_incomplete and self._was_being_created(last) else None
         if incomplete is not None:

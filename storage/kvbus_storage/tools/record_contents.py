@@ -28,7 +28,7 @@ _NAMES = {kind.value: kind.name for kind in Kind}
 class Contents(NamedTuple):
     """The decoded contents of a log record.
 
-    ``standing`` has a record size or a label for each of ``keys``. ``words`` is a short summary.
+    ``standing[i]`` describes ``keys[i]``, either by the size of its record or by a label. ``words`` is a short summary.
     """
 
     keys: Sequence[bytes]

@@ -75,7 +75,8 @@ class _Verification:
                 damaged.append(report)
                 continue
             counting, self._whole = name, self._scan.whole
-            # Newer corrupt manifests were still being written, since this one is deleted only after they are durable.
+            # This manifest is deleted only after a newer one is durable. It still exists, so any newer manifest that is
+            # corrupt counts as an unfinished write.
             for each in damaged:
                 yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} is current")
             yield report
@@ -117,7 +118,7 @@ class _Verification:
                 yield checked(self._folder, name, _TABLE, partial(_check_table, name, added))
 
     def _base_reports(self) -> Iterator[FileReport]:
-        """Report on the log base, which is used only if there is no manifest."""
+        """Report on the file ``log-base``, which names the oldest live segment if there is no manifest."""
         if BASE_NAME not in self._names:
             if not self._manifests and not self._numbers(table_number):
                 self._base = 1
