@@ -1,7 +1,11 @@
 """The event loop of a node: drain the sockets, step the state machine, perform its effects, commit, step again.
 
-The file descriptors are edge-triggered, so after a wake-up the driver loops until a tick is empty. All input that is
-received in one iteration forms one tick. The writes of a tick share one write and one fsync of the commit log.
+A *tick* is the input of one step: the current time and everything that was received in one iteration. The *effects* are
+the step's output, such as replies and messages to peers. All client writes in a tick share one append and one fsync of
+the commit log.
+
+The file descriptors are edge-triggered, so after a wake-up the driver processes ticks until no input is left. One such
+series of ticks is a *turn*.
 """
 
 from __future__ import annotations
@@ -57,13 +61,14 @@ class Driver:
         self._turn_scheduled = False
         # Seconds to wait before the next turn. This throttles writes when the engine's worker has fallen behind.
         self._throttle_seconds = 0.0
-        # Schedules a periodic job of a newly started mode. It takes the job's name and its interval in seconds.
+        # A callback that schedules a periodic job for a keyspace mode (AP or CP) that has just started. It takes the
+        # job's name and the job's interval in seconds.
         self.on_new_job: Callable[[str, float], object] = lambda name, every: None
         self.lag_seconds = 0.0
         self._reclaimer = process_reclaimer()
         self._turns = 0
-        # Idle detection: whether clients, the disk or links caused work since the last periodic poll, the time at which
-        # the node will count as idle, and whether it is idle. An idle node polls less often.
+        # An idle node polls less often. ``_had_work`` is True if clients, the disk or peer links caused work since the
+        # last periodic poll. ``_idle_at`` is the time from which the node will count as idle.
         self._had_work, self._idle_at, self._is_idle = True, 0.0, False
 
     def start(self) -> None:
@@ -97,7 +102,10 @@ class Driver:
             self._fatal(error)
 
     def _turn(self) -> None:
-        """Process ticks until no input is left, but yield to HTTP, links and signals after a bounded time."""
+        """Process ticks until no input is left.
+
+        After a bounded time, yield to the event loop so that it can handle HTTP, peer links and signals.
+        """
         if self._stopped or self._turn_scheduled:
             return
         now = monotonic()
@@ -240,7 +248,10 @@ class Driver:
         self._poll_timer = self._loop.call_later(planned - monotonic(), self._on_poll_timer, planned)
 
     def _sync_when_due(self) -> None:
-        """Let the engine fsync earlier writes. With ``sync = "interval"``, no later write may come to trigger it."""
+        """Let the engine fsync earlier writes.
+
+        With ``sync = "interval"``, a later write normally triggers the fsync, but there may be no later write.
+        """
         try:
             self._engine.commit()
         except Exception as error:

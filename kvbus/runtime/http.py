@@ -88,5 +88,5 @@ class HttpServer(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Leave signals to the node, which must keep reporting that it is not ready until it has drained."""
+        """Leave signals to the node. ``/readyz`` must keep reporting "not ready" while the node drains its requests."""
         yield

@@ -32,8 +32,8 @@ def join_cluster(
     """Send a join request to each client address in ``members`` in turn, until a member admits this node.
 
     Returns:
-        The topology document and the name under which this node votes. That name is ``voter``, or a new one if
-            ``voter`` is empty.
+        The topology document, and the name under which this node votes on topology changes. That name is ``voter``, or
+            a newly generated name if ``voter`` is empty.
 
     Raises:
         ConfigError: The cluster rejects this node. The message names the fix.

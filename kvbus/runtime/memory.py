@@ -25,10 +25,14 @@ _MIN_GROWTH_BYTES = 16 << 20
 class Reclaimer:
     """Releases freed memory after a burst has ended.
 
-    The reclaimer checks once per second. It releases memory if the node has done little work since the last check and
-    its resident size is at least 16 MiB above the lowest size seen. The remaining memory may be in use, or it may be
-    freed a moment later. The reclaimer therefore tries at every check for 30 seconds after the node was busy or grew by
-    another 16 MiB, and then once per minute.
+    The reclaimer checks once per second, and releases memory if both of these conditions hold:
+
+    - The node has done little work since the last check.
+    - The resident size of the process is at least 16 MiB above the lowest size seen.
+
+    Memory that remains after a release may be in use, or may be freed a moment later. The reclaimer therefore keeps
+    trying. It tries at every check for 30 seconds after the node was busy or grew by another 16 MiB. After that, it
+    tries once per minute.
     """
 
     def __init__(self, resident_bytes: Callable[[], int], give_back: Callable[[], object]) -> None:
@@ -40,7 +44,11 @@ class Reclaimer:
         self._turns = 0
 
     def poll(self, now: float, turns: int) -> None:
-        """Release freed memory if that is due. ``turns`` is the number of non-empty turns since the node started."""
+        """Release freed memory if that is due.
+
+        ``turns`` counts the event loop's wake-ups that found work since the node started. It shows how busy the node
+        is.
+        """
         if now < self._checked_at + _CHECK_SECONDS:
             return
         is_busy = turns - self._turns > _BUSY_TURNS

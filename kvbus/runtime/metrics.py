@@ -21,7 +21,7 @@ from kvbus.core.types import NodeIndex
 
 Gauges = Callable[[], Mapping[str, float]]
 Refused = Mapping[tuple[str, str], int]
-"""The number of rejected connections, by port and reason."""
+"""Maps each pair of a listening port's name and a reason to the number of rejected connections."""
 
 
 class NodeCollector(Collector):
@@ -73,7 +73,8 @@ class NodeCollector(Collector):
         yield siblings
         members = GaugeMetricFamily(
             "kvbus_member_state",
-            "1 for the state of each member as this node observes it: up, silent or down.",
+            "State of this node's link to each member: 1 for the current state label (up, silent or down). "
+            "Silent means connected but not responding.",
             labels=["member", "state"],
         )
         living = set(node.topology.state.living())
@@ -85,7 +86,7 @@ class NodeCollector(Collector):
         yield members
         thought = GaugeMetricFamily(
             "kvbus_gossip_status",
-            "1 for the status of each member according to gossip: up, suspect or down.",
+            "Gossip status of each member: 1 for the current status label (up, suspect or down).",
             labels=["member", "status"],
         )
         for index, verdict in node.gossip.verdicts(node.topology).items():
@@ -221,7 +222,7 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
     )
     yield GaugeMetricFamily(
         "kvbus_filling",
-        "1 while this node is being rebuilt after losing data, and reads go to other replicas.",
+        "1 while this node is being rebuilt after losing data. Reads go to other replicas during that time.",
         value=max(each.get("filling", 0) for each in status),
     )
     yield CounterMetricFamily(
@@ -231,12 +232,12 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
     )
     yield GaugeMetricFamily(
         "kvbus_hints_pending",
-        "Keys whose writes an owner has missed, pending hinted handoff.",
+        "Keys waiting for hinted handoff to an owner that missed a write.",
         value=max(each.get("pending_hints", 0) for each in status),
     )
     yield GaugeMetricFamily(
         "kvbus_fallback_partitions",
-        "Partitions for which this node holds data as a fallback node, pending handoff to their owners.",
+        "Partitions whose data this node holds as a fallback node and has yet to hand off to the owners.",
         value=max(each.get("fallback_partitions", 0) for each in status),
     )
     yield CounterMetricFamily(

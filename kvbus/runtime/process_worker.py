@@ -26,9 +26,7 @@ _YOUNG_OBJECTS = 50_000
 
 
 def init_worker_process() -> None:
-    """Initialise the worker process so that it has a low priority, leaves stop signals to the node and exits
-    with it.
-    """
+    """Lower the worker process's priority, make it ignore stop signals, and make it exit when the node exits."""
     exit_with_parent()
     detach_standard_error()
     os.nice(_NICE)
@@ -45,9 +43,10 @@ def run_off_disk_cpus(folder: str, job: Callable[[Argument], Result], argument: 
 
 
 def _silence_tracker() -> None:
-    """Start multiprocessing's resource tracker, unless it is running, with its standard error discarded.
+    """Start multiprocessing's resource tracker with stderr discarded. Do nothing if it is already running.
 
-    The tracker cleans up after a killed node. Its warnings must stay out of the log, where every line is JSON.
+    The tracker cleans up after a killed node. The tracker's warnings must stay out of the log, where every line is
+    JSON.
     """
     if sys.stderr is None:
         return
@@ -76,13 +75,16 @@ class ProcessWorker:
 
     @property
     def give_way(self) -> CpuYield:
-        """The callable that a job invokes between small units of work to yield the CPU (see the port)."""
+        """The callable that a job invokes between small units of work to yield the CPU.
+
+        See :class:`kvbus.ports.worker.Worker`.
+        """
         return CpuYield()
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Run ``job(argument)`` in the worker process (see the port)."""
+        """Run ``job(argument)`` in the worker process. See :meth:`kvbus.ports.worker.Worker.submit`."""
         try:
             if self._pool is None:
                 _silence_tracker()

@@ -1,8 +1,9 @@
 """``[cluster] rejoin``: empty the data directory of a former member, so that the node can join as a new member.
 
-An orchestrator gives a name and its volume to a new node after the previous node of that name has left. The directory
-is emptied only if a topology document proves that the cluster has removed its node. That document is either the one in
-the directory or that of a member. A removal is final, so an outdated document can only fail to prove it.
+After a node has left the cluster, an orchestrator may give the same name and volume to a new node. The directory is
+emptied only if a topology document proves that the cluster has removed the old node. The document comes either from the
+directory or from a current member. A removal is final, so an outdated document is safe to use. At worst, it does not
+show the removal yet.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvbus.runtime.transport.sockets import Log
 from kvbus.wire.cbor import dumps
 
 _MARKER = "DISCARDING"
-"""This file exists while the directory is being emptied, so that the next start finishes after a crash."""
+"""This file exists while the directory is being emptied. After a crash, the next start sees it and finishes the job."""
 _KEPT = (_MARKER, "LOCK", "lost+found")
 _TIMEOUT_SECONDS = 2.0
 
@@ -70,7 +71,11 @@ def _was_removed(disk: OsDisk, config: NodeConfig, log: Log) -> bool:
 
 
 def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object]]:
-    """Return the topology's nodes, indexed by short id, from the first member that responds, or an empty sequence."""
+    """Ask the members in turn for the topology's nodes, and return the first response.
+
+    A node's position in the result is its short id, the permanent number of a member. The result is empty if no member
+    responds.
+    """
     keys = Keys(Path(config.keys)) if config.keys else None
     for attempt, address in enumerate(config.join):
         try:

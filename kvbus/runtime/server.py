@@ -48,8 +48,8 @@ _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
 _LAST_REQUESTS_SECONDS = 0.1
-# A tick creates and frees a few thousand objects without reference cycles. The default threshold of 700 would trigger a
-# useless garbage collection in every tick.
+# Each step of the node creates and frees a few thousand objects without reference cycles. The default threshold of 700
+# would trigger a useless garbage collection in every step.
 _YOUNG_OBJECTS = 50_000
 
 logger = structlog.get_logger(__name__)
@@ -207,7 +207,7 @@ class Server:
         )
 
     def _check_modes(self, engine: Engine) -> None:
-        """Check that each keyspace has the mode in which its data was written."""
+        """Check that each keyspace still has the mode (AP or CP) in which its data was written."""
         spaces, partitions = self._config.keyspaces, self._config.partitions
         modes = {name: keyspace.mode for name, keyspace in spaces.items()}
         has_data = partial(has_keys, engine, partitions=partitions)
@@ -235,7 +235,11 @@ class Server:
             await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
     def _close(self, assembly: Assembly, engine: Engine) -> None:
-        """Sync the engine and pass the epoch lease on to the next start. Only a clean shutdown may pass it on."""
+        """Sync the engine and save the epoch lease for the next start. Only a clean shutdown may save the lease.
+
+        The lease is the range of version epochs that this node has used to label its AP writes. These are not topology
+        epochs. See :mod:`kvbus.node.identity`.
+        """
         engine.close()
         self._directory.save_lease(assembly)
         self._disk.close()

@@ -27,8 +27,8 @@ _MOST_FILE_BYTES = 8 << 20
 def detach_standard_error(file: str | None = None) -> None:
     """Replace ``sys.stderr`` with a stream that a background thread writes out on a best-effort basis.
 
-    ``file`` is the file that standard error is redirected to, if that file should be rotated. When it reaches its size
-    limit, it is renamed to ``FILE.old``.
+    ``file`` is the file that standard error is redirected to. Pass it only if it should be rotated. When the file
+    reaches its size limit, it is renamed to ``FILE.old``.
     """
     writer = BackgroundWriter(_STDERR, file)
     sys.stderr = TextIOWrapper(writer, encoding="utf-8", errors="backslashreplace", write_through=True)

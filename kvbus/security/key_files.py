@@ -30,7 +30,7 @@ KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
 """The name of the client that is created together with the cluster key."""
 _CLIENT_FIELDS = ("key", "role", "keyspaces")
-# A secret that an orchestrator mounts is owned by root and readable by the program's group, so allow that case.
+# Allow a file that is owned by root and readable by the program's group. Orchestrators mount secrets that way.
 _FORBIDDEN_BITS, _FORBIDDEN_BITS_IF_ROOT_OWNED = 0o077, 0o037
 
 
@@ -59,7 +59,7 @@ def cluster_keys(folder: Path) -> tuple[KeyPair, ...]:
 
 
 def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
-    """Read the permissions of each client public key from the file ``name``.
+    """Read the file ``name``, and return a mapping from each client's public key to its permissions.
 
     Raises:
         ConfigError: The file cannot be used. The message says how to fix it.

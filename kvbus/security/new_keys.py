@@ -1,4 +1,4 @@
-"""Generation of credentials files, and key rotation, during which both the old and the new key are accepted."""
+"""Generation of credentials files, and key rotation. During a rotation, the old and new keys are both accepted."""
 
 from __future__ import annotations
 
@@ -143,7 +143,10 @@ def _write_cluster_file(folder: Path, pairs: Sequence[KeyPair]) -> None:
 
 
 def _install_client_key(folder: Path, name: str, own: KeyPair, clients: str) -> Path:
-    """Write a client's new credentials and then ``clients.toml``, so that nodes never list a key that was lost."""
+    """Write a client's new credentials file first and ``clients.toml`` second.
+
+    With this order, a failure cannot leave ``clients.toml`` listing a key whose secret was never saved.
+    """
     path = folder / f"{name}.key"
     servers = tuple(pair.public for pair in cluster_keys(folder))
     fresh = path.with_suffix(".key.new")

@@ -13,7 +13,7 @@ from socket import SOCK_STREAM, getaddrinfo
 from threading import Thread
 
 _LOOK_UP_SECONDS = 3.0
-# Lookups may overlap, because an unanswered lookup takes up to a minute while the next may succeed immediately.
+# Lookups may overlap. An unanswered lookup takes up to a minute, whereas a new lookup may succeed immediately.
 _MAX_OPEN_LOOKUPS = 20
 
 Resolve = Callable[[str], Sequence[str]]
@@ -27,8 +27,8 @@ def resolve(host: str) -> list[str]:
 class Resolver:
     """Resolves host names, with one thread per lookup, and caches the newest result.
 
-    The threads are daemons, so they do not delay the exit of the process. If ``may_wait`` is true and no thread can be
-    started, for example during interpreter shutdown, the lookup runs in the calling thread.
+    The threads are daemons, so they do not delay the exit of the process. Starting a thread can fail, for example
+    during interpreter shutdown. If ``may_wait`` is true, the lookup then runs in the calling thread.
     """
 
     def __init__(self, resolve: Resolve = resolve, *, may_wait: bool = False) -> None:

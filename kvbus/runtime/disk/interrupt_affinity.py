@@ -1,7 +1,8 @@
 """CPU affinity that keeps the worker process off the CPUs that handle a disk's interrupts.
 
 On a small machine, a disk often delivers its completion interrupts to a single CPU. If the worker runs on that CPU, the
-node's fsyncs finish late, because both the interrupts and the node that they wake have to wait for the worker.
+node's fsyncs finish late. The interrupt has to wait for the worker, and so does the node process that the interrupt
+wakes up.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _RARE = 100
-"""An interrupt that is this many times rarer than the disk's busiest one is a configuration interrupt."""
+"""An interrupt that is this many times rarer than the disk's busiest one signals configuration changes, not I/O."""
 
 
 def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
@@ -39,10 +40,10 @@ def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
 
 
 def avoid_disk_cpus(folder: str) -> None:
-    """Restrict this process to those of its parent's CPUs that do not handle interrupts for the disk of ``folder``.
+    """Keep this process off the CPUs that handle interrupts for the disk that holds ``folder``.
 
-    If no such CPU exists, the process uses all of the parent's CPUs. Interrupt routing and the parent's affinity can
-    change, so call this again before each long job.
+    The process may use all other CPUs of its parent. If there are no others, it uses all of the parent's CPUs.
+    Interrupt routing and the parent's affinity can change, so call this again before each long job.
     """
     # macOS has no CPU affinity call, and a container may forbid it.
     if hasattr(os, "sched_setaffinity"):

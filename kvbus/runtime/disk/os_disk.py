@@ -1,4 +1,4 @@
-"""The disk port on the real file system: one data directory, locked by one process."""
+"""The real file system behind the interfaces in :mod:`kvbus.ports.disk`: a data directory that one process locks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _sync_data: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
 
 
 class OsFolder:
-    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root`` that takes no lock, for the lock holder's workers."""
+    """A :class:`~kvbus.ports.disk.Disk` in the directory ``root`` that does not lock the directory.
+
+    It is meant for the worker processes of the node that holds the lock.
+    """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root).absolute()
@@ -61,16 +64,17 @@ class OsFolder:
         return self._files.open(self._path(path))
 
     def create(self, path: str, *, fill_step_bytes: int = 0) -> OsAppendFile:
-        """Create a file for appending (see the port)."""
+        """Create a file for appending. See :meth:`kvbus.ports.disk.Disk.create`."""
         target = self._path(path)
         self._make_parent(target)
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
         return OsAppendFile(descriptor, fill_step_bytes)
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
-        """Overwrite the file with zeros and rename it to ``target`` (see the port)."""
-        # Zero the file under a dedicated name, so that a retry after an interruption cannot zero a file that is in use
-        # by then. Unlink that name first, because a rename between two links to the same file would keep both.
+        """Overwrite the file with zeros and rename it to ``target``. See :meth:`kvbus.ports.disk.Disk.blank`."""
+        # Move the file to a dedicated name before zeroing it. Otherwise a retry after an interruption could zero a file
+        # that is in use by then. Unlink the dedicated name first, because a rename between two hard links to the same
+        # file would keep both names.
         blank = self._path(target).with_name(BLANK_NAME)
         blank.unlink(missing_ok=True)
         self._path(path).replace(blank)
@@ -82,7 +86,7 @@ class OsFolder:
             blank.unlink(missing_ok=True)
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> OsAppendFile:
-        """Open a zero-filled file for appending (see the port)."""
+        """Open a zero-filled file for appending. See :meth:`kvbus.ports.disk.Disk.reuse`."""
         descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
         return OsAppendFile(descriptor, fill_step_bytes, filled=os.fstat(descriptor).st_size)
 
@@ -113,7 +117,7 @@ class OsFolder:
         _sync_folder(self._path(folder))
 
     def remove(self, path: str) -> None:
-        """Remove the file (see the port)."""
+        """Remove the file. See :meth:`kvbus.ports.disk.Disk.remove`."""
         target = self._path(path)
         with suppress(OSError):
             _free_space(target)
@@ -158,7 +162,10 @@ class OsDisk(OsFolder):
             ) from error
 
     def stamp(self) -> str:
-        """Return a value that distinguishes this directory from its copies (see the port)."""
+        """Return a value that distinguishes this directory from its copies.
+
+        See :mod:`kvbus.runtime.disk.stamp_file`.
+        """
         try:
             return stamp_of(self._stamp_path)
         except FileNotFoundError:
@@ -174,7 +181,7 @@ class OsDisk(OsFolder):
             return False
 
     def restamp(self) -> str:
-        """Recreate the stamp file and return the new stamp (see the port)."""
+        """Recreate the stamp file and return the new value of :meth:`stamp`."""
         recreate_stamp_file(self._stamp_path)
         return self.stamp()
 
@@ -186,7 +193,8 @@ class OsDisk(OsFolder):
 class OfflineFolder(OsFolder):
     """Read access to the data directory of a stopped node. A shared lock keeps nodes out until :meth:`close`.
 
-    This class writes nothing. If the directory has no lock file, as a copy may not, a node can still start in it.
+    This class writes nothing, not even a lock file. A copied directory may lack the lock file, and then nothing
+    prevents a node from starting in that directory.
 
     Raises:
         ConfigError: The directory does not exist, or a running node holds the lock.
@@ -243,7 +251,7 @@ class OsAppendFile:
         self._offset = end
 
     def begin_sync(self) -> None:
-        """Start writeback of the appended bytes without waiting for it (see the port)."""
+        """Start writeback of the appended bytes without waiting for it. See :class:`~kvbus.ports.disk.AppendFile`."""
         start_writeback(self._descriptor, self._begun, self._offset - self._begun)
         self._begun = self._offset
 
@@ -258,7 +266,7 @@ class OsAppendFile:
         self._offset = self._filled = self._begun = offset
 
     def close(self, *, keeps_fill: bool = False) -> None:
-        """Close the file without an fsync (see the port)."""
+        """Close the file without an fsync. See :class:`~kvbus.ports.disk.AppendFile`."""
         try:
             if self._filled > self._offset and not keeps_fill:
                 os.ftruncate(self._descriptor, self._offset)
@@ -271,7 +279,7 @@ class OsAppendFile:
         try:
             _write_all(self._descriptor, self._fill, start)
         except OSError:
-            # Preallocation is only an optimisation. The data may still fit, and otherwise its write reports the error.
+            # Preallocation is only an optimisation. The data may still fit. If not, writing the data reports the error.
             os.ftruncate(self._descriptor, max(self._filled, self._offset))
             self._fill = b""
             return

@@ -1,8 +1,8 @@
 """A bounded cache of file descriptors for reading. An evicted file is reopened on its next read.
 
-An engine may read from more tables than the process can keep open, and it must leave descriptors for sockets, the
-commit log and the worker's files. Client connections can use up even those. Files are then read in a thread that has a
-private descriptor table.
+A storage engine may read from more tables than the process can keep open. The cache must also leave descriptors free
+for sockets, the commit log and the worker's files. Client connections can still exhaust the remaining descriptors.
+Files are then read in a thread that has a private descriptor table.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _TRIES = 8
 
 
 class Handle:
-    """A file descriptor that is shared by a file and :class:`ReadFiles`. It is -1 after either one has closed it."""
+    """A file descriptor that :class:`OsReadFile` and :class:`ReadFiles` share. It is -1 once either has closed it."""
 
     __slots__ = ("descriptor",)
 
@@ -120,7 +120,7 @@ class OsReadFile:
         self._handle = files.acquire(path)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at ``offset``, or fewer at the end of the file (see the port)."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file."""
         path, handle = self._path, self._handle
         if path is None:
             raise OSError(EBADF, "The file is closed")
@@ -141,7 +141,8 @@ class OsReadFile:
             self._files.release(self._handle)
 
     def __del__(self) -> None:
-        # An obsolete table stays readable while any scan refers to it, and no scan knows that it is the last one.
+        # Close the file on garbage collection. Several scans may share an obsolete table, and none of them knows
+        # whether it is the last reader.
         self.close()
 
 

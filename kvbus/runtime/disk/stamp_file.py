@@ -1,9 +1,12 @@
 """The stamp file, which distinguishes a data directory from its copies. Every start of the node recreates it.
 
-Copying tools cannot set a file's inode number or birth time, and a change of owner or mode preserves both. A copy of
-the directory therefore has different values. A copy that is restored over the directory's own files brings a
-``node.json`` that refers to an older stamp file. A copy made with hard links shares the old file, so that file is
-touched before it is removed.
+``node.json`` records the stamp, which includes the file's inode number and birth time. Copying tools cannot set
+these two values, whereas a change of owner or mode preserves both. Each kind of copy is detected as follows:
+
+- In an ordinary copy, the stamp file has different values.
+- A backup that is restored over the directory's own files brings back a ``node.json`` that records an older stamp.
+- A copy made with hard links shares the stamp file with the original. The node therefore touches the old stamp file
+  before removing it.
 
 If the file system does not report birth times, the ctime is used instead. On such a file system, a ``chown`` of the
 directory looks like a copy.

@@ -1,8 +1,8 @@
-"""Authentication on a node's ports: CURVE on every socket, and a ZAP handler that checks each new connection.
+"""Authentication on a node's sockets: CURVE encryption, and a ZAP handler that checks each new connection.
 
-libzmq accepts every connection if a socket has no ZAP domain, or if there is no handler and the domain is not enforced.
-This module therefore always sets and enforces the domain. If the handler does not respond, the handshake waits until it
-times out.
+ZAP is the ZeroMQ Authentication Protocol. libzmq accepts every connection in two cases: if the socket has no ZAP
+domain, and if a domain that is not enforced has no handler. This module therefore always sets and enforces the domain.
+If the handler does not respond, the handshake waits until it times out.
 
 Sources: the ZAP specification (rfc.zeromq.org/spec/27), ``ZMQ_ZAP_ENFORCE_DOMAIN`` in zmq_setsockopt(3).
 """
@@ -94,15 +94,16 @@ class Authenticator:
         self._looked_at = 0.0
         self._to_log = _MAX_LOGS_PER_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
-        """The number of rejected connections, by port and reason."""
+        """Maps each pair of a listening port's name and a reason to the number of rejected connections."""
         self._handler = context.socket(zmq.ROUTER)
         self._handler.setsockopt(zmq.LINGER, 0)
         self._handler.bind(_ZAP_ENDPOINT)
 
     def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
-        """Require authentication on ``socket``. The "client" port accepts clients and nodes, the others only nodes.
+        """Require authentication on ``socket``.
 
-        The client socket has its own monitor, whose owner calls :meth:`handshake_failed`.
+        The port named "client" accepts both clients and nodes. The other ports accept only nodes. The client socket is
+        monitored elsewhere, and the code that reads that monitor calls :meth:`handshake_failed`.
         """
         self.keys.guard(socket, port)
         # Initialise the counters to zero, because Prometheus cannot compute a rate from the first sample of a series.

@@ -19,7 +19,11 @@ from time import monotonic
 import zmq
 
 PAUSE_SECONDS = 0.45
-"""TCP retransmits after 0.2, 0.6 and 1.4 s. The second retransmission must pass, or the heartbeat times out."""
+"""The length of one pause.
+
+TCP retransmits after 0.2, 0.6 and 1.4 s. The pause must be over before the second retransmission, or the connection's
+heartbeat times out.
+"""
 _LONGEST_SECONDS = 2.0
 _POLL_SECONDS = 0.02
 _SENDING_MS = 40
@@ -44,10 +48,10 @@ _NO_DATA = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
 
 
 class BackPressure:
-    """Throttles clients until the node has caught up, each for two seconds at a time.
+    """Throttles clients until the node has caught up. A client is throttled for two seconds at a time.
 
     Each throttled client has a thread that pauses the connection whenever data arrives. The event loop cannot do this.
-    When it is overloaded it polls too rarely, and while it waits for the disk it cannot lift a pause in time.
+    An overloaded loop polls too rarely, and a loop that is waiting for the disk cannot lift a pause in time.
     """
 
     def __init__(self) -> None:
@@ -88,7 +92,10 @@ class BackPressure:
 
 
 def _connection(message: zmq.Frame) -> socket | None:
-    """Return a message's TCP socket on a duplicate descriptor, because ZeroMQ may close its own at any time."""
+    """Return the TCP socket that a message arrived on.
+
+    The socket uses a duplicate descriptor, because ZeroMQ may close the original at any time.
+    """
     try:
         descriptor = os.dup(int(message.get(zmq.SRCFD)))
     except (OSError, zmq.ZMQError):

@@ -1,15 +1,16 @@
 """Client connections: give each one a name that is never reused, and detect when it closes.
 
-A routing id does not identify a connection, because a client may choose the id of a client that has disconnected. A
-socket monitor reports disconnects by file descriptor, and each message carries the descriptor that it arrived on.
+A ZeroMQ routing id does not identify a connection, because a client may choose the id of a client that has
+disconnected. A socket monitor reports disconnects by file descriptor, and each message carries the descriptor that it
+arrived on.
 
 libzmq 4.3.5 reports a disconnect before it ends the connection's pipe (``stream_engine_base_t::error``). It frees the
-routing id only after a receive has reached the end of that pipe (``pipe_t::process_delimiter``). A reply therefore
-cannot reach a successor if the monitor is read between receiving and replying.
+routing id only after a receive has reached the end of that pipe (``pipe_t::process_delimiter``). The node reads the
+monitor between receiving and replying, so a reply cannot reach a new client that reuses the routing id.
 
-Descriptors are reused too, and a connection's first request may be read after its descriptor has a new owner. In a
-secured cluster the serial number of the handshake distinguishes the two. Without credentials there is no such number,
-so the closed connection counts as open until the new owner disconnects.
+Descriptors are reused too. A connection may close, and a new connection may take its descriptor, before the node reads
+the old connection's first request. In a secured cluster, the serial number of the handshake distinguishes the two
+connections. Without credentials there is no such number, so the old connection counts as open until the new one closes.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ _Sender = bytes | str
 
 
 class ClientConnections:
-    """The connections of the client socket, which must not be bound yet.
+    """The connections of the client socket. The socket must not be bound yet when this object is created.
 
     Attributes:
-        routes: The ZeroMQ routing id of each open connection, by the connection's name.
-        origin: Returns the origin of a message, given its routing id and its first frame.
+        routes: Maps the name of each open connection to its ZeroMQ routing id.
+        origin: A function that identifies the connection of a message, given the routing id and the first frame.
     """
 
     def __init__(
@@ -48,7 +49,8 @@ class ClientConnections:
         self._names = count()
         self._origins: dict[_Sender, ClientOrigin] = {}
         self._senders_by_descriptor: dict[int, list[_Sender]] = {}
-        # The unread requests of a closed connection must keep its name, which orders them after its earlier requests.
+        # A closed connection may have unread requests. They must keep the connection's name, so that they are ordered
+        # after the earlier requests of that connection.
         self._closed_senders: list[_Sender] = []
         self._closed_descriptors: set[int] = set()
         self._unreported: list[bytes] = []
@@ -63,10 +65,11 @@ class ClientConnections:
         """Process disconnects. Call this after receiving requests and before sending replies.
 
         Args:
-            is_drained: The last receive found the socket empty, so closed connections have no unread requests.
+            is_drained: True if the last receive found the socket empty, so closed connections have no unread requests.
 
         Returns:
-            Whether to receive again at once. A closed connection keeps its routing id until the socket is drained.
+            True if the caller should receive again at once. ZeroMQ frees the routing id of a closed connection only
+                when the socket has been drained.
         """
         if is_drained and self._closed_senders:
             for sender in self._closed_senders:
@@ -76,7 +79,11 @@ class ClientConnections:
         return bool(self._closed_senders)
 
     def report_disconnects(self, tick: Tick) -> None:
-        """Report closed connections in ``tick``: those that have just closed, and those with node requests in it."""
+        """Report closed connections in ``tick``, the input of the node's next step.
+
+        This covers the connections that have just closed. A connection that closed earlier is reported again if
+        ``tick.node_requests`` contains one of its requests.
+        """
         for request in tick.node_requests:
             origin = request.call.origin
             if isinstance(origin, ClientOrigin) and origin.routing_id not in self.routes:
@@ -85,13 +92,19 @@ class ClientConnections:
             tick.disconnected, self._unreported = self._unreported, []
 
     def next_serial(self) -> int:
-        """Return a handshake's serial number, which exceeds those of all earlier connections on its descriptor."""
+        """Return the serial number for a new handshake.
+
+        The number is higher than that of every earlier connection on the same descriptor.
+        """
         self._read_monitor()
         self._serial += 1
         return self._serial
 
     def close(self) -> None:
-        """Stop monitoring. libzmq's I/O thread would block on the next event if only the reader were closed."""
+        """Stop monitoring.
+
+        Closing only the monitor's reading end is not enough, because libzmq's I/O thread would block on the next event.
+        """
         self._socket.disable_monitor()
         self._monitor.close(0)
 

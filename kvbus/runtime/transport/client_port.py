@@ -1,4 +1,8 @@
-"""The client port: the socket on which a node receives client requests and sends replies."""
+"""The client port: the socket on which a node receives client requests and sends replies.
+
+The node processes requests in batches. A *tick* is one such batch, the input of one step of the node. The *intake*
+parses the requests and adds them to the tick.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,19 @@ from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
 from kvbus.wire.request_fields import leading_id
 
 _MESSAGES_A_TICK = 512
-# The writes of one tick go to each peer as one frame, and a frame over 32 MiB would close the link. Short ticks let
-# this node, its peers and the client work in parallel, but much shorter ones would fsync too often.
+# The writes of one tick go to each peer as one frame, and a frame over 32 MiB would close the link. Small ticks let
+# this node, its peers and the client work in parallel, but much smaller ticks would cause too many fsyncs.
 _OPERATIONS_A_TICK = 256
 _BYTES_A_TICK = 8 << 20
-# Requests that do not fit into a tick are moved to a bounded queue here, because ZeroMQ's receive queue is unbounded
-# (see sockets.py). These are the lower and upper limits of the time budget for one such pass.
+# Requests that do not fit into a tick are moved from ZeroMQ's receive queue, which is unbounded (see sockets.py), to a
+# bounded queue. These are the lower and upper limits of the time budget for moving them after one tick.
 _HOLDING_SECONDS, _LONGEST_HOLDING_SECONDS = 0.004, 0.25
-# The number of requests that are queued between two clock reads. One more request is then sampled for back-pressure.
-# ZeroMQ serves clients round-robin, so the total of 37 is prime to avoid sampling the same client every time.
+# The number of requests that are queued between two clock reads. The request after them is a sample, whose client is
+# throttled if it sends too fast. Every 37th request is therefore sampled. ZeroMQ serves clients round-robin, and a
+# prime interval avoids sampling the same client every time.
 _REQUESTS_PER_CLOCK_READ = 36
-# Most requests have their operation directly after the id. Other reads are detected when their reply is ready.
+# This pattern recognises a read without decoding it, because most requests have the operation directly after the id. A
+# read that the pattern misses is detected when its reply is ready.
 _READ = re.compile(rb"\x62op(?:\x63get|\x64mget|\x64scan)")
 _OP_WITHIN_BYTES = 64
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
@@ -126,7 +132,8 @@ class ClientPort:
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
         self._holding_at = begun = monotonic()
-        # A flood must not outpace a node whose ticks are long, so this may take three quarters of the node's time.
+        # The queueing may take three quarters of the node's time. Otherwise a flood of requests could outpace a node
+        # whose ticks take long.
         ends = begun + min(max(_HOLDING_SECONDS, 3 * (begun - self._held_at)), _LONGEST_HOLDING_SECONDS)
         try:
             while self._holding_at < ends:
@@ -157,7 +164,8 @@ class ClientPort:
             self._receive_multipart(origin, frame.bytes, self._hold)
         else:
             self._hold(origin, frame.bytes)
-        # A client whose backlog is longer than a pause loses no time by being paused.
+        # If a client's oldest queued request has already waited longer than a pause lasts, a pause costs that client no
+        # time.
         too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
         # The descriptor of a closed connection may belong to another client by now.
         if too_many and client in self._routes and self._unread.is_connected(client):
@@ -174,7 +182,7 @@ class ClientPort:
             self._refuse(origin, body, _QUEUE_FULL, self._holding_at)
 
     def _dispatch_queued(self) -> bool:
-        """Pass at most one tick's queued requests to the intake. Return whether any were rejected instead."""
+        """Pass at most one tick's queued requests to the intake. Return True if any request was rejected instead."""
         held, intake, now = self._held, self._intake, monotonic()
         size = 0
         has_sent = False
@@ -264,7 +272,7 @@ class ClientPort:
     def _receive_multipart(
         self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]
     ) -> int:
-        """Receive a multipart message, which either has REQ framing or is rejected. Return its size in bytes."""
+        """Receive a multipart message and return its size in bytes. It is rejected unless it has REQ framing."""
         rest: list[bytes] = []
         count, size = 1, len(first)
         while self._socket.getsockopt(zmq.RCVMORE):

@@ -21,8 +21,8 @@ _FIRST_PAUSE_SECONDS = 2.0
 _FIRST_PAUSE_OF_MANY_SECONDS = 0.5
 _LONGEST_PAUSE_SECONDS = 4.0
 _MOST_DOUBLINGS = 3
-# Connection attempts are monitored too. A disconnect event does not identify its connection, but the event that follows
-# it shows the socket's state.
+# Connection attempts are monitored too. A disconnect event does not say which connection closed, but the next event
+# shows whether the socket is still connected.
 _EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_DELAYED
 
 SetKeys = Callable[[zmq.Socket[bytes], int], object]
@@ -34,10 +34,10 @@ def no_key(socket: zmq.Socket[bytes], attempt: int) -> None:
 
 
 class Dialer:
-    """Connects ``socket`` to ``address`` (``tcp://host:port``) and retries while it has no connection.
+    """Connects ``socket`` to ``address`` (``tcp://host:port``) and retries while the socket has no connection.
 
-    The socket must have no other endpoint. libzmq identifies an abandoned endpoint by the address of a freed object, so
-    a disconnect could close another endpoint whose object has reused that address.
+    The socket must have no other endpoint. libzmq identifies an abandoned endpoint by the memory address of a freed
+    object. Disconnecting that endpoint could therefore close another endpoint whose object has reused the memory.
     """
 
     def __init__(
@@ -78,8 +78,8 @@ class Dialer:
     def watch(self, now: float, *, is_connected: bool, is_welcome: bool) -> bool:
         """Dial if an attempt is due, and return whether one was made. Dialling closes any existing connection.
 
-        A host name is resolved repeatedly until ``is_welcome`` is true, because its IP address may now belong to
-        another node.
+        ``is_welcome`` is true once the expected peer has accepted the connection. Until then, a host name is resolved
+        repeatedly, because the IP address from the last lookup may now belong to another node.
         """
         if self._is_suspended:
             return False

@@ -23,7 +23,7 @@ def _discard(peer: NodeIndex, frames: list[bytes]) -> None:
 
 
 class Stream:
-    """The fault rules for one kind of traffic, by peer, and the callback that delivers its delayed frames."""
+    """The fault rules of each peer for one kind of traffic, and the callback that delivers delayed frames."""
 
     def __init__(self) -> None:
         self.ways: dict[NodeIndex, FaultyDirection] = {}
@@ -31,16 +31,18 @@ class Stream:
 
 
 class LinkFaults:
-    """The fault rules for the links between the node ``me`` and the other nodes in ``names`` (indexed by short id).
+    """The fault rules for the links between the node ``me`` and the other nodes in ``names``.
+
+    A node's position in ``names`` is its short id, the permanent number of a member.
 
     Attributes:
-        peers: The short id of each other node, by name.
+        peers: Maps the name of each other node to its short id.
         outgoing: The rules for peer frames that this node sends.
         incoming: The rules for peer frames that this node receives.
         published: The rules for gossip that this node publishes.
         is_active: Whether there are any rules. A node without rules checks only this flag.
-        cut_since: The peers that are partitioned from this node in either direction, with the time at which the first
-            such partition began.
+        cut_since: Maps each peer that is partitioned from this node, in either direction, to the time at which the
+            first such network partition began.
         alarm: A callback that receives the time at which :meth:`release` must next be called.
     """
 
@@ -105,7 +107,10 @@ class LinkFaults:
         return passing
 
     def release(self, now: float) -> None:
-        """Deliver the delayed frames that are due, and discard the state of healed directions that hold no frames."""
+        """Deliver the delayed frames that are due.
+
+        Also discard the state of each link direction whose faults were cleared and that has no delayed frames left.
+        """
         for stream in (self.outgoing, self.incoming, self.published):
             for peer, way in list(stream.ways.items()):
                 late = way.pop_due(now)

@@ -1,9 +1,10 @@
-"""Peer and gossip ports with fault injection. They are used only if ``[faults] enabled`` is set.
+"""The peer and gossip sockets with fault injection. They are used only if ``[faults] enabled`` is set.
 
-A network partition is emulated while the real connections stay open. Once it has lasted for the heartbeat timeout, this
-node reports the link as down and ignores the peer's frames. It also sends the peer a refusal, so that the peer's link
-goes down even if the fault could not be configured on the peer. No hello is sent or answered during the partition. The
-link therefore recovers through the normal handshake once both nodes have cleared the partition.
+A network partition is emulated while the real connections stay open. Once the partition has lasted for the heartbeat
+timeout, this node reports the link as down and ignores the peer's frames. This node also sends the peer a refusal, so
+that the peer marks the link as down even if the fault could not be configured on the peer. No hello (the first message
+of the handshake) is sent or answered during the partition. The link therefore recovers through the normal handshake
+once both nodes have cleared the partition.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 
 _REASON = "the link is down because of an injected network partition; run kvbus heal to restore it"
-# This matches ZeroMQ's reconnect interval. The peer may be healed slightly later than this node.
+# This matches ZeroMQ's reconnect interval. The fault may be cleared on the peer slightly later than on this node.
 _REHELLO_SECONDS = 0.1
 
 
 class FaultyPeerPort(PeerPort):
-    """A peer port that applies ``faults``. Without active faults, it costs one flag check per message and per tick."""
+    """A peer port that applies ``faults``. Without faults, it adds one flag check per message and per receive."""
 
     def __init__(
         self,
@@ -59,15 +60,18 @@ class FaultyPeerPort(PeerPort):
         self._silence_seconds = settings.heartbeat_timeout_ms / 1000
         self._watched_at = 0.0
         self._late: list[tuple[NodeIndex, bytes]] = []
-        # Peers whose link was taken down by a partition. A peer stays in the first set until it accepts this node's
-        # hello, and in the second until this node accepts the peer's hello.
+        # Peers whose link was taken down by a network partition. A peer stays in ``_awaiting_welcome`` until it accepts
+        # this node's hello, and in ``_awaiting_hello`` until this node accepts the peer's hello.
         self._awaiting_welcome: dict[NodeIndex, None] = {}
         self._awaiting_hello: dict[NodeIndex, None] = {}
         faults.outgoing.deliver = self._send_parts
         faults.incoming.deliver = self._receive_late
 
     def receive(self, tick: Tick) -> bool:
-        """Move link changes and pending frames into ``tick``. Delayed frames that are due come first."""
+        """Move link changes and pending frames into ``tick``, the input of the node's next step.
+
+        Delayed frames that are due come first.
+        """
         if self._faults.is_active:
             self._faults.release(tick.now)
             tick.frames += self._late
@@ -130,8 +134,8 @@ class FaultyPeerPort(PeerPort):
         super()._admit(routing_id, sender, fills)
         link = self.sockets[sender]
         if link.connected and not link.up and self._watched_at - link.hello_at >= _REHELLO_SECONDS:
-            # The peer was healed. If the fault was never configured on this node, the peer's hello is the only sign
-            # that the partition is over.
+            # The peer has cleared its fault. If the fault was never configured on this node, the peer's hello is the
+            # only sign that the network partition is over.
             self._send_hello(sender, link, self._watched_at)
 
     def _mark_down(self, peer: NodeIndex, reason: str) -> None:
@@ -154,8 +158,8 @@ class FaultyPeerPort(PeerPort):
 class FaultyGossipPort(GossipPort):
     """A gossip port that applies ``faults``.
 
-    A published message does not identify its sender, so a receiver can only disconnect from a publisher. On the
-    receiving side, partitions are therefore the only faults that apply.
+    A published message does not identify its sender, so the only way to lose one publisher's messages is to disconnect
+    from that publisher. On the receiving side, network partitions are therefore the only faults that apply.
     """
 
     def __init__(

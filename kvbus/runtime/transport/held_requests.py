@@ -19,7 +19,7 @@ OWN_BYTES = 1 << 20
 
 
 class HeldRequest(NamedTuple):
-    """A queued request: its origin, its body and its arrival time in monotonic seconds."""
+    """A queued request: the connection that sent it, its body and its arrival time in monotonic seconds."""
 
     origin: ClientOrigin
     body: bytes

@@ -1,8 +1,12 @@
 """The peer transport: one ROUTER socket for incoming data, and one DEALER socket per peer for outgoing data.
 
-A DEALER sends a hello on every new connection and sends data only after the peer's welcome. The ROUTER accepts data
-only from connections whose hello it has accepted. Data flows in one direction per connection, and responses come from
-the peer's own DEALER. A tick therefore drains a single socket, regardless of the number of peers.
+Every connection begins with a handshake. The DEALER sends a *hello*, and the peer's ROUTER answers with a *welcome* or
+a *refusal*. The DEALER sends data only after a welcome, and the ROUTER accepts data only from connections that it has
+welcomed.
+
+Data flows in one direction per connection, so responses come from the peer's own DEALER. The node therefore reads data
+from a single socket, however many peers it has. The received data goes into a *tick*, which is the input of one step of
+the node.
 """
 
 from __future__ import annotations
@@ -33,8 +37,8 @@ from kvbus.wire.peer_frames import (
 )
 
 _MESSAGES_A_TICK = 512
-# This bounds the peer data that one tick merges, so that clients are served between ticks. Larger messages are
-# processed one per tick.
+# The most peer data to process in one tick, so that clients are not starved. Messages above this size are processed
+# one per tick.
 _BYTES_A_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
@@ -42,7 +46,7 @@ _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _REHELLO_SECONDS = 2.0
 _MAX_CONNECTIONS = 1024
-# Any process that can reach the port can cause refusals, so their logging is rate-limited.
+# Any process that can reach the port can cause refusals, so the logging of refusals is rate-limited.
 _MAX_REFUSAL_LOGS_PER_SECOND = 10
 _THIS_NODE = ""
 _UNKNOWN_PEER = "?"
@@ -86,7 +90,8 @@ class PeerPort:
         self._log = log
         self._on_known = on_known
         self._senders: dict[bytes, NodeIndex] = {}
-        # The reason why the link to each peer was refused, by peer name. An entry lasts as long as the connection.
+        # Maps a peer's name to the reason why the link to that peer was refused. An entry lasts as long as the
+        # connection.
         self.refusals: dict[str, str] = {}
         # The last logged reason for each pair of refusing node and refused node.
         self._logged_refusals: dict[tuple[str, str], str] = {}
@@ -262,7 +267,10 @@ class PeerPort:
         self._on_accepted(name, fills)
 
     def _check_hello(self, hello: Hello) -> Refusal | None:
-        """Return the reason for refusing a peer, or None. Persist any change in an accepted peer's identity."""
+        """Return the reason for refusing a peer, or None if the peer is accepted.
+
+        If the identity of an accepted peer has changed, save the new identity.
+        """
         before = self._handshake.known.get(hello.name)
         refusal = self._handshake.check_hello(hello)
         if refusal is None and self._handshake.known[hello.name] != before:
@@ -305,7 +313,10 @@ class PeerPort:
             self._log("link_down", {"peer": self._names[peer], "reason": reason})
 
     def _on_hello(self, routing_id: bytes, first: bytes) -> None:
-        """Answer a hello, or any message on a connection without an accepted hello, with a welcome or a refusal."""
+        """Answer a hello with a welcome or a refusal.
+
+        On a connection that has no accepted hello yet, every message is answered in this way.
+        """
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1
             self._refuse(routing_id, _UNKNOWN_PEER, Refusal("say hello first"))

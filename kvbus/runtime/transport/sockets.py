@@ -135,8 +135,8 @@ def check_addresses(
 ) -> None:
     """Check that every address can be bound. ``addresses`` maps the names of settings to addresses.
 
-    ``guard`` gives each probe socket the security settings that the real socket will have. This is necessary because a
-    peer's libzmq abandons an endpoint after it has met a different key there.
+    ``guard`` is a function that gives each probe socket the security settings of the real socket. A peer may connect to
+    a probe socket. If the peer found a different key there, its libzmq would stop reconnecting to that address.
 
     Raises:
         ConfigError: An address cannot be bound. The message names its setting.

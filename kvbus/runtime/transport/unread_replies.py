@@ -1,4 +1,4 @@
-"""Byte accounting for replies that ZeroMQ may still hold, because its high-water mark counts only messages."""
+"""Counts the bytes of replies that ZeroMQ may still hold. ZeroMQ's own high-water mark counts only messages."""
 
 from __future__ import annotations
 
@@ -12,11 +12,17 @@ TRACKED_BYTES = 256 << 10
 ZeroMQ reports when a tracked reply, and therefore every earlier one, has been sent. Each report costs a thread switch.
 """
 UNREAD_BYTES = 16 << 20
-"""The unread bytes per client above which its reads are rejected. A single reply of any size is always allowed."""
+"""A client's read requests are rejected while it has more than this many bytes of unread replies.
+
+A single reply of any size is always allowed.
+"""
 _MAX_CLIENTS = 1024
 _STUCK_SECONDS = 1.0
 _REFUSALS = 1024
-"""A client gets no further rejections after this many if it has also read nothing for ``_STUCK_SECONDS``."""
+"""The number of rejections after which a stuck client is sent no more of them.
+
+A client is stuck if it has read nothing for ``_STUCK_SECONDS``.
+"""
 
 
 class Backlog:
@@ -24,8 +30,8 @@ class Backlog:
 
     Attributes:
         fresh_bytes: The size of the replies that follow the last tracked reply.
-        tracked: For each tracked reply, its tracker, the number of bytes that have been sent once it completes, and the
-            time at which it was queued (monotonic seconds).
+        tracked: One tuple for each tracked reply. It holds the reply's ZeroMQ tracker, the number of bytes that are
+            known to be sent once the tracker is done, and the time at which the reply was queued (monotonic seconds).
     """
 
     __slots__ = ("_refusals", "fresh_bytes", "tracked")
@@ -92,9 +98,7 @@ class UnreadReplies:
         self.behind[client] = now
 
     def has_caught_up(self, client: bytes) -> bool:
-        """Lift the restriction on a client whose backlog is down to half the limit, and return whether it was
-        lifted.
-        """
+        """Serve a client again if its backlog is down to half the limit. Return True if the restriction was lifted."""
         if self.of(client).unread_bytes() > UNREAD_BYTES // 2:
             return False
         del self.behind[client]

@@ -82,7 +82,10 @@ class ClientSide:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PeerSide:
-    """The members to connect to and the handshake that verifies them. ``on_known`` saves what the handshake learned."""
+    """The members to connect to, and the handshake that verifies them.
+
+    ``on_known`` is a callback that saves what the handshake has learnt about the members.
+    """
 
     me: NodeIndex
     topology: Topology
@@ -156,7 +159,9 @@ class ZmqTransport:
         self.sync_links(lambda descriptor: None)
 
     def sync_links(self, forget: Callable[[int], object]) -> None:
-        """Open and close links to match the current topology. ``forget`` receives each descriptor before it closes.
+        """Open and close links to match the current topology.
+
+        ``forget`` is called with each file descriptor before that descriptor is closed.
 
         Raises:
             ConfigError: The process's limit on open files is too low for the required sockets.
@@ -194,9 +199,9 @@ class ZmqTransport:
             self._gossip.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
 
     def receive(self, tick: Tick) -> None:
-        """Move a bounded amount of pending input into ``tick``."""
-        # Read clients first. A write that a peer sent before a client's write is then in the same tick, which stores it
-        # before the client's write.
+        """Move a bounded amount of pending input into ``tick``, the input of the node's next step."""
+        # Read from clients first and from peers second. If a peer sent a write before a client did, both writes are
+        # then in the same tick, and the node stores the peer's write first.
         more_requests = self._clients.receive()
         self.has_pending_input = self._peers.receive(tick) or more_requests
         for call in self._intake.drain_into(tick):
@@ -259,7 +264,10 @@ class ZmqTransport:
         return self._peers.watch(now)
 
     def is_settled(self) -> bool:
-        """Return whether all links are up and no fault is active. In that state, a descriptor signals every change."""
+        """Return whether all links are up and no fault is active.
+
+        In that state, every change makes a file descriptor readable.
+        """
         return (
             (self._faults is None or not self._faults.is_active)
             and all(link.up for link in self._peers.sockets.values())
@@ -303,7 +311,7 @@ class ZmqTransport:
         self._peers.rebuild_finished()
 
     def refusals(self) -> dict[str, str]:
-        """Return the reason why each refused link was refused, by peer name."""
+        """Map the name of each peer whose link was refused to the reason for the refusal."""
         return dict(self._peers.refusals)
 
     def not_reached_by(self) -> list[str]:
