@@ -21,6 +21,8 @@ The replica follows these rules:
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). It is promoted when an entry that was
   appended after its start is committed and is in its log.
 
+An LSN (log sequence number) is a position in the node's commit log, which all groups share.
+
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (2014); Ongaro's thesis for PreVote,
 CheckQuorum and ReadIndex.
 """
@@ -87,7 +89,7 @@ class Group:
         self.me, self._peers = me, tuple(member for member in members if member != me)
         self._rank, self._size = list(members).index(me), len(members)
         self._random, self._timing = random, timing
-        # The time of the last contact with a leader, and the last time that a leader had a majority.
+        # The time of the last contact with a leader, and the last time at which a leader was known to have a majority.
         self._heard_at, self._led_at = now - timing.election, now
         # The votes received so far. It is None unless a pre-vote or an election is in progress.
         self._ballot: VoteTally | None = None
@@ -96,7 +98,10 @@ class Group:
         self._reset_election_timer(now)
 
     def set_members(self, members: Sequence[NodeIndex], now: float, out: Output) -> None:
-        """Change the members. A new member either has the state of the replica that it replaces or is a learner."""
+        """Change the group's members.
+
+        A new member must either have the state of the replica that it replaces, or be a learner.
+        """
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
             self._peers, self._size, self._ballot = peers, len(members), None
@@ -134,7 +139,10 @@ class Group:
         return self._election_at if self.lead is None else self.lead.beat_at
 
     def _advance_pins(self, now: float) -> None:
-        """Let the pin of a follower's snapshot advance while the follower catches up from the log."""
+        """Advance each follower's pin as the follower catches up from the log, and release stalled pins.
+
+        A pin keeps the entries that follow a snapshot from being trimmed.
+        """
         followers = {} if self.lead is None else self.lead.followers
         for peer, (index, _) in list(self.log.pins.items()):
             if peer in followers and followers[peer].match > index:
@@ -154,8 +162,8 @@ class Group:
         # Beyond the durable index, the log may again hold overwritten entries that were never committed.
         self.commit = min(self.commit, self.log.durable)
         self.log.reload()
-        # Followers may have an entry that the leader has lost. The leader steps down so that it cannot append a
-        # different entry with the same index and term.
+        # Followers may have an entry that the leader has lost. The leader steps down, because it could otherwise append
+        # a different entry with the same index and term.
         if self._peers or self.lead is None or self.log.last < self.lead.start:
             self._become_follower(now, None, out)
 
@@ -204,12 +212,15 @@ class Group:
         return self.lead is not None and now >= self.lead.transfer_deadline
 
     def is_rebuilding(self, peers: int) -> bool:
-        """Return whether this replica is the leader and one of ``peers`` (a bit mask) needs a snapshot from it."""
+        """Return whether this replica is the leader and a follower in the bit mask ``peers`` needs a snapshot."""
         followers = {} if self.lead is None else self.lead.followers
         return any(peers >> peer & 1 and follower.next < self.log.first for peer, follower in followers.items())
 
     def led_at(self, now: float) -> float:
-        """Return when this replica last knew of a leader with a majority, or its start time if it never has."""
+        """Return the last time at which this replica knew of a leader with a majority.
+
+        If the replica has never known such a leader, return the time at which the replica started.
+        """
         return self._led_at if self.lead is None else self.lead.heard_at(now)
 
     def transfer_leadership(self, target: NodeIndex, now: float, out: Output) -> bool:
@@ -239,7 +250,8 @@ class Group:
         try:
             self._step(peer, message, now, out)
         except ReadOnly:
-            # Treat the message as lost, with no state change and no response. It still identifies the leader.
+            # The disk is full. Treat the message as lost, with no state change and no response. A message from the
+            # leader still counts as contact with the leader.
             if isinstance(message, _LEADER_MESSAGES):
                 self._record_leader_contact(peer, now, out)
 
@@ -302,7 +314,8 @@ class Group:
         else:
             follower.round = max(follower.round, message.round)
             if follower.match < self.log.last:
-                # The missing entries are either in flight or lost. The response to this append shows which.
+                # The follower's missing entries are either in flight or lost. Send an append, even an empty one,
+                # because the follower rejects it if the entries were lost.
                 self._append_to(peer, out, even_empty=True)
             if not lead.has_reads:
                 return
@@ -419,7 +432,10 @@ class Group:
             self._report_applicable(out)
 
     def _report_applicable(self, out: Output) -> None:
-        """Report that entries can be applied. The report is repeated, because a full disk can fail or undo an apply."""
+        """Report in ``out`` that this group has entries to apply.
+
+        The report is repeated until they are applied, because a full disk can make applying them fail or roll it back.
+        """
         if self.applicable > self.log.applied:
             out.advanced[self.number] = None
 
@@ -450,7 +466,8 @@ def _handle_leader_message(
             # This replica may have voted for another candidate in this term and lost the record of that vote.
             log.save(message.term, leader + 1)
         log.promote()
-    # The leader's match index may describe a log that the learner has lost. A restored log can differ below that index.
+    # A learner ignores the heartbeat's commit index. The leader derives that index from what the replica once
+    # acknowledged, but the learner may have lost those entries or been restored with different ones.
     confirmed = 0 if log.learner else message.commit
     return HeartbeatResponse(message.term, message.round, log.learner), confirmed, log.state_lsn
 

@@ -1,4 +1,8 @@
-"""The volatile state of a Raft leader: each follower's replication progress and the pending ReadIndex reads."""
+"""The volatile state of a Raft leader: each follower's replication progress and the pending ReadIndex reads.
+
+A *learner* is a replica that may have lost votes or entries (see :mod:`.quorum`). It identifies itself by a *start
+number*, which increases each time that the replica loses its state.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,10 @@ class Follower:
         self.again_at = self.pause = 0.0
 
     def send_limit(self, first: int) -> int:
-        """Return how many entries from ``first`` may be sent now. A retransmission is limited to at most one."""
+        """Return how many entries, starting at index ``first``, may be sent now.
+
+        A retransmission carries only one entry, and the result is 0 until its backoff has passed.
+        """
         if self.match < self.tried < first:
             return _MAX_APPEND_ENTRIES
         if first != self.tried:
@@ -90,7 +97,7 @@ class Follower:
         return most
 
     def is_promoted(self, known: int) -> bool:
-        """Return whether the learner is promoted to a voter once it knows the commit index ``known``."""
+        """Return whether the learner becomes a voter when it learns that the entries up to ``known`` are committed."""
         return 0 < self.admitted_by <= known
 
 
@@ -105,8 +112,8 @@ class Leader:
         self._log = log
         self.term = log.term
         self.start = log.last + 1
-        # If the leader loses its voter status during this term, its no-op entry predates the loss and must not promote
-        # it.
+        # The leader's learner number at the start of the term. If the leader becomes a learner later in the term,
+        # committing the no-op entry must not promote the leader, because that entry predates the loss of state.
         self.learner = log.learner
         self.followers = {peer: Follower(self.start, now) for peer in peers}
         self.round = 0
@@ -173,14 +180,17 @@ class Leader:
         beats: list[tuple[NodeIndex, Heartbeat]] = []
         for peer, follower in self.followers.items():
             known = min(commit, follower.match)
-            # A delayed response from before the follower's start can make it look promoted, so every heartbeat repeats
-            # the promotion.
+            # A delayed response from before the follower restarted can make the leader believe that the follower is
+            # already a voter. Every heartbeat therefore repeats the promotion.
             admitted = follower.start if follower.is_promoted(known) else 0
             beats.append((peer, Heartbeat(self.term, self.round, known, dispensable, admitted)))
         return beats
 
     def trimmable_index(self) -> int:
-        """Return the index up to which every replica has the entries or the leader has already trimmed them."""
+        """Return the index up to which logs can be trimmed.
+
+        Every replica has the entries up to that index, or the leader has already trimmed them.
+        """
         everywhere = min([self._log.durable, *(each.match for each in self.followers.values())])
         return max(everywhere, self._log.first - 1)
 
@@ -194,11 +204,17 @@ class Leader:
         return index if index >= self.start else 0
 
     def heard_at(self, now: float) -> float:
-        """Return the latest time since which a quorum has responded. The leader counts as responding at ``now``."""
+        """Return the latest time T such that a quorum has responded at or after T.
+
+        The leader itself counts as having responded at ``now``.
+        """
         return quorum_value([now, *[each.heard_at for each in self.followers.values()]], self._learners())
 
     def record_response(self, peer: NodeIndex, learner: int, now: float) -> bool:
-        """Record a response from ``peer``. Return False if it is stale, such as one from before a learner's start."""
+        """Record a response from ``peer``, and return False if the response is stale.
+
+        For example, a response is stale if the peer sent it before restarting as a learner.
+        """
         follower = self.followers[peer]
         if learner != follower.learner:
             if learner > follower.start:
@@ -230,7 +246,8 @@ class Leader:
             follower.is_probed = follower.match < follower.tried and follower.is_probed
         elif answer.at == follower.next - 1 or (answer.at > follower.match and not follower.is_probed):
             hint = min(answer.hint, answer.at - 1, self._log.last)
-            # If the follower has lost entries that it acknowledged, they no longer count and are sent again.
+            # If the follower has lost entries that it acknowledged, those entries no longer count towards a quorum and
+            # are sent again.
             follower.match = min(follower.match, hint)
             while hint > max(follower.match, self._log.first - 1) and self._log.term_at(hint) > answer.hint_term:
                 hint -= 1
@@ -247,7 +264,10 @@ class Leader:
         follower.tried = 0
 
     def replicate(self, group: int, first: int, entry: bytes, commit: int, out: Output) -> None:
-        """Send the newly appended entries, which start with ``entry`` at ``first``, and end a quiet period."""
+        """Send the newly appended entries to the followers. The first of them is ``entry``, at index ``first``.
+
+        If the group was idle, heartbeats return to their normal interval.
+        """
         if self._earliest_heartbeat_at < self.beat_at:
             self.beat_at = self._earliest_heartbeat_at
         # Usually there is one new entry and the followers have all others, so they share one message.
@@ -266,7 +286,7 @@ class Leader:
                 self.append_to(group, peer, commit, out)
 
     def append_to(self, group: int, peer: NodeIndex, commit: int, out: Output, *, even_empty: bool = False) -> None:
-        """Send ``peer`` its missing entries, or request a snapshot for it if they have been trimmed."""
+        """Send ``peer`` the entries that it lacks. If those entries were trimmed, report that it needs a snapshot."""
         if self.followers[peer].next < self._log.first:
             out.lacking[group, peer] = None
         elif (message := self.next_append(peer, commit, even_empty=even_empty)) is not None:

@@ -1,4 +1,8 @@
-"""The Raft log and hard state of one group, stored in the node's shared commit log."""
+"""The Raft log and hard state of one group, stored in the node's shared commit log.
+
+The hard state is the current term and vote. An LSN (log sequence number) is a position in the commit log. A *takeover*
+is the last phase of rebalancing, in which this node's copy of a replica replaces the replica on another node.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,14 @@ _ENTRY_BYTES = 64
 """The memory overhead of one entry, in addition to its payload."""
 _TRIMMED_ENTRIES, _TRIMMED_BYTES = 128, 256 << 10
 _PIN_SECONDS = 10.0
-"""How long entries are kept for a node whose transfer makes no progress."""
+"""How long entries are kept for a node that is copying this replica and makes no progress."""
 _VOTERS = 1 << 31
-"""A flag for pseudo-groups without a log. Their hard state marks the replica of the real group as a voter."""
+"""A flag that turns a group's number into the number of a pseudo-group, which has a hard state but no entries.
+
+That hard state is the *voter mark*: it records that this node's replica of the real group is a voter.
+"""
 _TAKEOVERS = 1 << 30
-"""Another flag for pseudo-groups. Their hard state records the takeover in which the replica began to take part."""
+"""The flag of a second pseudo-group, whose hard state records the takeover in which the replica joined its group."""
 
 
 class GroupLog:
@@ -49,8 +56,8 @@ class GroupLog:
         self.learner = 0
         # The bytes appended since a caller last reset this counter to 0.
         self.fresh_bytes = 0
-        # For each node that is copying this replica, the index after which it needs the entries and the time of its
-        # last progress.
+        # Maps each node that is copying this replica to its *pin*: the index after which entries must be kept for that
+        # node, and the time at which the node last made progress.
         self.pins: dict[NodeIndex, tuple[int, float]] = {}
         self.reload()
 
@@ -78,7 +85,7 @@ class GroupLog:
         return self._log.hard_state(_TAKEOVERS | self._group) == HardState(1, self._place)
 
     def record_takeover(self) -> None:
-        """Record that the source's term and vote are obsolete, because this replica takes part from now on.
+        """Record that this replica has joined its group, so the term and vote of the replaced replica are obsolete.
 
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
@@ -87,7 +94,9 @@ class GroupLog:
             self._log.save_hard_state(_TAKEOVERS | self._group, HardState(1, self._place))
 
     def resume_after_applied(self) -> None:
-        """Continue a log that has lost applied entries from its data. Only a group's sole replica may do that.
+        """If the log has lost entries that were already applied, restart the log after the last applied entry.
+
+        This is allowed only if the group has no other replica.
 
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
@@ -143,7 +152,8 @@ class GroupLog:
             ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         if self.last:
-            # Its acknowledgements are now invalid, so it needs a new number even if it was already a learner.
+            # The replica's earlier acknowledgements are now invalid, so it needs a new learner number even if it was
+            # already a learner.
             self.learner = 0
         self.demote()
         self._log.forget(self._group)
@@ -162,8 +172,8 @@ class GroupLog:
             ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         is_voter = not self.learner
-        # The replica is a learner until the last of these records is durable, because a power failure may preserve only
-        # some of them.
+        # The following steps write several log records, and a power failure may preserve only some of them. The replica
+        # is therefore a learner until the last record is durable.
         self.clear()
         after = self._log.trim(self._group, index, term)
         if is_voter:
@@ -244,7 +254,10 @@ class GroupLog:
         return self._log.entries(self._group, first, last)
 
     def has(self, index: int, term: int) -> bool:
-        """Return whether the log has an entry with this index and term. A trimmed entry is committed and matches."""
+        """Return whether the log has an entry with this index and term.
+
+        An entry that has been trimmed was committed, so it counts as a match.
+        """
         if index > self.last or not self.is_whole:
             return False
         return index < self.first - 1 or self.term_at(index) == term
@@ -290,11 +303,14 @@ class GroupLog:
             self.size_bytes -= gone_bytes
 
     def pin(self, peer: NodeIndex, index: int, now: float) -> None:
-        """Keep the entries after ``index`` for ``peer``, which would otherwise need one snapshot after another."""
+        """Keep the entries after ``index`` for ``peer``.
+
+        If they were trimmed during the transfer of a snapshot, the peer would need another snapshot straight away.
+        """
         self.pins[peer] = index, now
 
     def expire_pins(self, now: float) -> None:
-        """Release the pins of transfers that have stalled, or whose entries are gone."""
+        """Release each pin whose transfer has stalled or whose entries have already been trimmed."""
         self.pins = {
             peer: (index, at)
             for peer, (index, at) in self.pins.items()
@@ -303,7 +319,7 @@ class GroupLog:
 
     @property
     def unpinned(self) -> int:
-        """The index up to which entries are applied and no transfer needs them."""
+        """The highest index up to which the entries are applied and are not pinned for any transfer."""
         return min([self.applied, *(index for index, _ in self.pins.values())])
 
     def trim_if_worthwhile(self, dispensable: int) -> None:
@@ -315,7 +331,9 @@ class GroupLog:
                 self.trim(index)
 
     def trim_older_half(self, limit: int) -> None:
-        """Trim the older half of the entries by size, but none after ``limit``, which must be applied.
+        """Trim the older half of the entries, measured in bytes, but no entry after index ``limit``.
+
+        The entries up to ``limit`` must have been applied.
 
         Raises:
             ReadOnly: The disk is full. Nothing was changed.

@@ -29,7 +29,7 @@ class VoteTally:
     def __init__(self, members: int, *, is_trial: bool) -> None:
         self.is_trial = is_trial
         self._members = members
-        # Whether each member that granted its vote is a learner, by short id.
+        # Maps each member that granted its vote to whether that member is a learner.
         self._given: dict[int, bool] = {}
 
     def add_vote(self, member: int, is_learner: bool) -> bool:

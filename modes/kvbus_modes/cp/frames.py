@@ -32,7 +32,8 @@ KNOWS_READ_INDEX = 1
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 
-On a FORWARD, it means that the sender accepts such a response. On a FORWARD_ANSWER, it marks the response as short.
+On a FORWARD, the flag means that the sender accepts a short response. On a FORWARD_ANSWER, the flag means that the
+response is short.
 """
 _SHORT_ANSWER = Struct("<QQ")
 _FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
@@ -42,7 +43,10 @@ WITH_TTL = b"life"
 """The marker in ``values`` with which a ``get`` requests the remaining TTLs."""
 
 Found: TypeAlias = tuple[int, list[bytes]]
-"""A revision and values. For a scan, the number is 1 if the scan reached the end of the partition, and 0 if not."""
+"""The result of an operation: a revision and a list of values.
+
+A scan has no revision. Its number is 1 if the scan reached the end of the partition, and 0 if not.
+"""
 
 Answer: TypeAlias = Found | ClientError
 
@@ -76,9 +80,11 @@ class GroupRequest(NamedTuple):
 
 
 class NotLeader(NamedTuple):
-    """The response of a node that does not lead the group. ``leader`` is the leader's short id, if it is known.
+    """The response of a node that does not lead the group.
 
-    ``is_hopeless`` means that the node has been without a leader for so long that the operations should not wait.
+    Attributes:
+        leader: The leader's numeric node id, or None if the leader is unknown.
+        is_leaderless: True if the node has had no leader for so long that the operations should not wait for one.
     """
 
     leader: int | None
@@ -146,7 +152,7 @@ def _answer(item: object) -> Answer:
 
 
 def _decoded(payload: bytes) -> list[object]:
-    """Decode a list. It is wrapped in a map, because the codec accepts only maps."""
+    """Decode a payload that holds a list. The list is wrapped in a map, because the codec accepts only maps."""
     try:
         found = decode_map(payload).get("_")
     except CborError as error:

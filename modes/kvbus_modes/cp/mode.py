@@ -1,4 +1,9 @@
-"""The CP mode on one node. Reads and writes are rejected unless a majority of their Raft group is reachable."""
+"""The CP mode on one node. Reads and writes are rejected unless a majority of their Raft group is reachable.
+
+Each step receives a *tick*, which holds the time and the input that has arrived. Client operations arrive in *columns*:
+batches of one kind of operation, stored as parallel lists. A *learner* is a replica that may have lost votes or entries
+(see :mod:`kvbus.consensus.quorum`).
+"""
 
 from __future__ import annotations
 
@@ -137,7 +142,7 @@ class CpMode(Mode):
         return self._replicas.leaders()
 
     def replica_states(self) -> Mapping[int, ReplicaState]:
-        """Return this node's voting replicas by group. A learner may have lost entries, so it is omitted."""
+        """Map each group to the state of this node's replica. Learners are omitted, as they may have lost entries."""
         context, states = self._context, dict[int, ReplicaState]()
         is_intact = not (context.topology.witnesses >> context.me & 1 or context.engine.stats().get("damaged_tables"))
         for number, group in self._replicas.groups.items():
@@ -201,7 +206,10 @@ class CpMode(Mode):
         self._send_unsent(tick.now, out)
 
     def _finish(self, now: float, out: Effects) -> None:
-        """Process the groups' output until none is left. Applying entries completes writes and can unblock reads."""
+        """Process the groups' output until none is left.
+
+        This takes a loop, because applying entries completes writes and can unblock reads.
+        """
         output, requests = self._output, self._requests
         if self._reads.confirmed:
             self._reads.finish(now, output, out)
@@ -284,7 +292,8 @@ class CpMode(Mode):
         if self._context.links.reachable() >> peer & 1:
             out.send_peer(peer, frame)
             return
-        # The request arrived on the peer's outgoing link, which may have recovered before this node's link.
+        # The request arrived over the peer's connection to this node. This node's connection to the peer may recover
+        # slightly later, so keep the response until then.
         while self._unsent and self._unsent[0][0] < now:
             self._unsent.popleft()
         self._unsent.append((now + _UNSENT_SECONDS, peer, frame))

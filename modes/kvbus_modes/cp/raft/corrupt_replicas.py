@@ -32,7 +32,7 @@ _SCANNED_RECORDS = 512
 """The number of records scanned in one step, which takes about two milliseconds."""
 _RETRY_SECONDS = 1.0
 _GRANT_SECONDS = 5.0
-"""How long a follower may act on a grant. The leader waits twice as long before it gives another follower one."""
+"""How long a follower may act on a REBUILD_GRANT. The leader waits twice as long before the next follower's grant."""
 _REMEMBER_SECONDS = 30.0
 """How long a leader relies on a scan of its own data, and on a follower's report of corruption."""
 
@@ -44,16 +44,19 @@ class _Health:
     is_corrupt: bool = False
     intact_at: float = -inf
     retry_at: float = -inf
-    # As a follower: until when this replica may be discarded.
+    # Used on a follower: the time until which the leader's grant allows this replica to be discarded.
     discard_until: float = -inf
-    # As a leader: when each follower last reported corruption, and the last grant.
+    # Used on the leader: when each follower last reported corruption, and which follower got the last grant and when.
     reported_at: dict[NodeIndex, float] = field(default_factory=dict[NodeIndex, float])
     granted_to: NodeIndex | None = None
     granted_at: float = -inf
 
 
 class CorruptReplicas:
-    """Finds and repairs the corrupt replicas in ``groups``. ``heads`` returns a group's key prefixes."""
+    """Finds and repairs the corrupt replicas in ``groups``.
+
+    The callback ``heads`` returns the prefixes under which the engine stores a group's records.
+    """
 
     def __init__(
         self, context: ModeContext, groups: Mapping[int, Group], heads: Callable[[int], Sequence[bytes]]
@@ -61,7 +64,8 @@ class CorruptReplicas:
         self._engine, self._topology, self._links = context.engine, context.topology, context.links
         self._groups, self._heads = groups, heads
         self._health: dict[int, _Health] = {}
-        # By group, the key at which the scan continues in each partition that it has not finished.
+        # Maps each group that is being scanned to the keys at which the scan continues, one for each unfinished
+        # partition.
         self._scans: dict[int, list[bytes]] = {}
 
     @property
@@ -101,7 +105,7 @@ class CorruptReplicas:
         return discarded
 
     def handle_frame(self, peer: NodeIndex, head: Head, now: float, out: Effects) -> None:
-        """Handle a REBUILD_REQUEST or a REBUILD_GRANT; one from another term or topology is ignored."""
+        """Handle a REBUILD_REQUEST or a REBUILD_GRANT. A frame from another term or topology epoch is ignored."""
         group = self._groups.get(head.space)
         if group is None or (head.batch, head.epoch) != (group.log.term, self._topology.epoch):
             return
@@ -134,7 +138,8 @@ class CorruptReplicas:
             if group.leader is not None:
                 self._send(group.leader, frames.REBUILD_REQUEST, group, out)
             return
-        # Give corrupt followers time to report to a new leader, or the leadership would circulate among them.
+        # Give corrupt followers time to report their corruption to a new leader. Otherwise the leadership would pass
+        # from one corrupt replica to the next.
         if now < group.lead.since + 2 * _RETRY_SECONDS:
             return
         responsive = self._links.responsive(now)
@@ -150,7 +155,7 @@ class CorruptReplicas:
 
     def _consider_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
         lead = group.lead
-        # A witness has no data to rebuild a replica from.
+        # A witness votes but stores no data, so it cannot rebuild another replica.
         if lead is None or peer not in lead.followers or self._topology.witnesses >> group.me & 1:
             return
         responsive = self._links.responsive(now)
@@ -168,13 +173,15 @@ class CorruptReplicas:
     def _discard(self, group: Group, now: float, output: Output, out: Effects) -> bool:
         """Make the replica a learner without data, and return whether that was possible now."""
         engine, log = self._engine, group.log
-        # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
+        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
+        # notified, so wait until nothing is queued.
         if engine.read_only or engine.applied_lsn > engine.durable_lsn:
             return False
         out.commit = True
         try:
             log.demote()
-            # An unfinished snapshot marks the data as incomplete, even if the node restarts between the drops.
+            # Begin a snapshot and leave it unfinished. This marks the data as incomplete, even if the node restarts
+            # after dropping only some of the ranges.
             log.begin_snapshot(log.last, log.term_at(log.last))
             for head in self._heads(group.number):
                 engine.drop_range(head, after_partition(head))

@@ -99,9 +99,10 @@ def _record(index: int, value: bytes, expires_at_ms: int) -> bytes:
 
 
 def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
-    """Return an entry that removes only the expired and the empty records at ``keys``.
+    """Return an entry that removes the records at ``keys`` only if they are expired or empty.
 
-    No record can have the expected revision, so live records are unaffected.
+    The entry is a conditional delete that expects an impossible revision. The condition always fails, so live records
+    stay. Applying a failed condition still removes an expired or empty record.
     """
     return Change(keys, [None] * len(keys), [_REVISION.pack(_EXPIRES)] * len(keys), wall_ms).encode()
 

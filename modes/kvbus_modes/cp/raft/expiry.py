@@ -18,7 +18,8 @@ _RECORDS = 200
 class Expiry:
     """Scans for expired records.
 
-    ``heads`` returns a group's key prefixes. ``on_corrupt`` is called with a group whose data is unreadable.
+    The callback ``heads`` returns the prefixes under which the engine stores a group's records. The callback
+    ``on_corrupt`` receives the number of a group whose data is unreadable.
     """
 
     def __init__(
@@ -42,7 +43,10 @@ class Expiry:
             self._next[group] = min(self._next[group], expires_at_ms)
 
     def poll(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
-        """Continue scanning the groups in ``led`` that may have expired records. Return a group and keys to remove."""
+        """Continue scanning for expired records, and return a group and the keys to remove from it.
+
+        ``led`` lists the groups that this node leads. Only those that may have expired records are scanned.
+        """
         self._next = {each: self._next[each] for each in led if each in self._next}
         if not self._starts or self._group not in self._next:
             due = next((each for each in led if self._next.get(each, 0) <= wall_ms), None)
@@ -54,7 +58,8 @@ class Expiry:
         start = self._starts[0]
         head = next(each for each in self._heads(group) if start.startswith(each))
         try:
-            # The receipts of increments follow the user keys, and must outlive the TTL of their counters.
+            # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and
+            # must outlive the TTL of their counters.
             records = list(islice(self._engine.scan(start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
             # The next leader will remove the expired records in this range.
@@ -62,10 +67,11 @@ class Expiry:
             records = []
         for key, record in records:
             if not record:
-                # A power cut has interrupted a delete.
+                # An empty record remains when a power cut interrupts a delete.
                 found.append(key)
             elif expiry := expiry_of(record):
-                # Expired records are noted too, so that the next scan verifies their removal.
+                # Record the expiry time even if it has passed, so that another scan verifies that the record was
+                # removed.
                 self.record_expiry(group, expiry)
                 if expiry <= wall_ms:
                     found.append(key)

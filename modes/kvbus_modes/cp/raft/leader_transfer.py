@@ -13,7 +13,7 @@ from kvbus.ports.mode import ModeContext
 _RETURN_SECONDS = 5.0
 _SECOND_RETURN_SECONDS = 60.0
 _MIN_TENURE_SECONDS = 2.0
-"""How long a new leader waits before it returns the leadership. The previous leader may be shutting down."""
+"""How long a new leader waits before it hands back to the preferred leader, which may be shutting down."""
 
 
 class LeaderTransfer:
@@ -30,13 +30,17 @@ class LeaderTransfer:
 
     @property
     def is_witness(self) -> bool:
-        """Whether this node votes but stores no data. A witness leads only to send others the entries they lack."""
+        """Whether this node is a witness, which votes but stores no data.
+
+        A witness becomes the leader only to send the other members the entries that they lack.
+        """
         return bool(self._topology.witnesses >> self._me & 1)
 
     def transfer_away(self, number: int, now: float, output: Output) -> bool:
         """Transfer the leadership of a group that this node cannot serve, and return whether a transfer started."""
         group = self._groups[number]
-        # The next leader may soon return the leadership, in a later term.
+        # Transfers are rate-limited only within one term. The next leader may soon hand the leadership back, and this
+        # node must then be able to transfer it again.
         term, tried_at = self._transferred_away.get(number, (0, -inf))
         if group.lead is None or (group.log.term == term and now < tried_at + _RETURN_SECONDS):
             return False
@@ -46,9 +50,9 @@ class LeaderTransfer:
         return True
 
     def return_to_preferred(self, now: float, output: Output) -> None:
-        """Return each leadership to the group's preferred leader, if that node is responsive and up to date.
+        """Hand each group that this node leads back to its preferred leader, if that node is responsive and up to date.
 
-        A witness transfers all its leaderships, because it leads only to replicate missing entries and cannot serve.
+        A witness gives up the leadership of every group, because it has no data with which to serve requests.
         """
         if self.is_witness:
             self.transfer_all(now, output)
@@ -61,7 +65,8 @@ class LeaderTransfer:
             is_settled = group.lead is not None and now >= group.lead.since + _MIN_TENURE_SECONDS
             is_away = is_settled and first != self._me and responsive >> first & 1
             is_away = is_away and first in self._topology.state.goal[number]
-            # A new leader would restart the snapshot, and its own data may be corrupt.
+            # Do not transfer while a follower needs a snapshot. The new leader would have to restart the snapshot, and
+            # the new leader's data may be corrupt.
             is_away = is_away and not group.is_rebuilding(responsive)
             # Each transfer causes a pause, so wait before retrying a node that did not take or keep the leadership.
             is_due = now >= self._returned_at.get(number, -inf) + _SECOND_RETURN_SECONDS
@@ -69,7 +74,10 @@ class LeaderTransfer:
                 self._returned_at[number] = now
 
     def _preferred_leader(self, number: int, responsive: int) -> NodeIndex:
-        """Return a group's preferred leader: its first responsive owner in ``leader_dc``, or else its first owner."""
+        """Return a group's preferred leader.
+
+        This is the first responsive owner in the data centre ``leader_dc``. If there is none, it is the first owner.
+        """
         owners, members, dc = self._topology.raft_owners[number], self._topology.members, self._topology.leader_dc
         return next((owner for owner in owners if responsive >> owner & 1 and members[owner].dc == dc), owners[0])
 

@@ -15,10 +15,11 @@ _MAX_PINNED_BYTES = 256 << 20
 
 
 def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
-    """Halve the largest logs until all of them fit the budget, and return whether they do.
+    """Halve the largest logs until all logs together fit the budget, and return whether they fit.
 
     A replica that needs trimmed entries receives a snapshot instead. Entries that this node has not applied are never
-    trimmed. Entries pinned by a transfer may exceed the budget, but the other groups always keep at least half of it.
+    trimmed. Logs that keep entries for a snapshot transfer (pinned logs) may exceed the budget. The other logs can
+    always use at least half of the budget.
     """
     pinned: list[GroupLog] = []
     others: list[GroupLog] = []
@@ -36,7 +37,8 @@ def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog
         if excess_bytes <= 0:
             break
         before_bytes = log.size_bytes
-        # A full disk cannot record the truncation, but it cannot accept more entries either.
+        # A full disk cannot record the truncation. That is harmless, because the logs cannot grow on a full disk
+        # either.
         with suppress(ReadOnly):
             log.trim_older_half(limit(log))
         excess_bytes -= before_bytes - log.size_bytes

@@ -1,4 +1,9 @@
-"""This node's Raft replicas. This module delivers their messages, drives their timers and applies their entries."""
+"""This node's Raft replicas. This module delivers their messages, drives their timers and applies their entries.
+
+A *tick* holds the time and the input for one step of the node. A replica has *lost votes* if its on-disk record of the
+votes that it cast is missing or out of date, for example after the data directory was emptied or restored. Such a
+replica is a *learner* until the leader promotes it (see :mod:`kvbus.consensus.quorum`).
+"""
 
 from __future__ import annotations
 
@@ -36,12 +41,12 @@ from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES, Receipts
 
 TIMING = Timing()
 _LOSS_BITS = 16
-"""The low bits of a learner's number, which count how often it has lost its votes since the node started."""
+"""The number of low bits in a learner number that count how often the replica has lost its state since node start."""
 _BACKGROUND_SECONDS = 0.03
 _APPLY_BATCH_BYTES = 32 << 10
-"""Entries are applied immediately once they reach this size.
+"""Committed entries are applied immediately once their total size reaches this limit.
 
-Fewer wait for the next poll, unless a client is waiting.
+A smaller batch is applied at the next poll, or earlier if a client is waiting for it.
 """
 OnCommitted = Callable[[Group, float, Effects], bool]
 """Called when a group that this node leads has entries to apply. Returns whether any write is waiting for them."""
@@ -60,9 +65,9 @@ class Replicas:
         self._outbox = Outbox(context.engine, context.topology)
         log = context.engine.raft_log
         self._log = log
-        # The replicas that may have lost votes and whose log does not record this yet.
+        # The replicas that may have lost votes and whose demotion to learner is not in the log yet.
         self._unrecorded_lost_votes: dict[int, None] = {}
-        # The LSN at which the log records the lost votes of all those replicas.
+        # The LSN that must be durable for all those demotions to be on disk.
         self._lost_votes_lsn: Lsn | None = None
         self._context = context
         self.groups: dict[int, Group] = {}
@@ -85,7 +90,8 @@ class Replicas:
         self._receipts = Receipts(context.engine, self.snapshots.key_prefixes)
         # The groups whose committed entries this node cannot apply.
         self._apply_blocked: dict[int, None] = {}
-        # Whether the logs are within their budget, so that they can accept more entries that cannot be applied.
+        # Whether the logs are within their memory budget. If they are not, a replica that cannot apply its entries
+        # stops accepting new ones.
         self._has_room = True
 
     def begin(self, now: float, output: Output) -> None:
@@ -185,8 +191,8 @@ class Replicas:
     def _schedule_poll(self, now: float, due_at: float) -> None:
         """Schedule the next poll. ``due_at`` is the time of the earliest timer of any group.
 
-        Nodes on one machine share the period boundaries and would start their elections simultaneously. A timer
-        therefore fires at its own time and is not rounded to a boundary.
+        Regular polls are aligned to multiples of their interval, but a timer fires at its exact time. Nodes on one
+        machine share a clock, so aligned timers would make them start their elections simultaneously.
         """
         self._earliest_poll_at = next_period(now, TIMING.heartbeat)
         later = next_period(now, TIMING.quiet)
@@ -217,8 +223,12 @@ class Replicas:
     def handle_frame(self, peer: NodeIndex, head: Head, frame: bytes, now: float, output: Output) -> None:
         """Handle a peer's Raft frame, which concerns one group or several.
 
-        A message is ignored if this node has no replica of the group, or if the sender is not a member of the group. It
-        is also ignored if its topology is newer than this node's, or has been invalidated by the loss of replicas.
+        A message is ignored in any of these cases:
+
+        - This node has no replica of the group.
+        - The sender is not a member of the group.
+        - The sender's topology is newer than this node's.
+        - The sender's topology has been invalidated by the loss of replicas.
         """
         payload, topology = frame[HEAD_BYTES:], self._context.topology
         if not topology.state.least <= head.epoch <= topology.epoch:
@@ -241,9 +251,9 @@ class Replicas:
                 group.step(peer, message, now, output)
 
     def _is_member(self, peer: NodeIndex, number: int, epoch: int) -> bool:
-        """Return whether ``peer`` is a member of the group and knew that in its topology ``epoch``.
+        """Return whether ``peer`` is a member of the group, and already was in the topology ``epoch`` that it has sent.
 
-        A returning member that missed its own replacement by another node has only obsolete state.
+        A replica can move away from a node and later back. If that node has missed both moves, its state is obsolete.
         """
         topology = self._context.topology
         if number >= topology.partitions or peer not in topology.raft_voters[number]:
@@ -279,7 +289,8 @@ class Replicas:
             for number in advanced:
                 if (group := self.groups.get(number)) is None:
                     continue
-                # A sole replica applies immediately. It must serve reads on a full disk, when it could not apply.
+                # A group's only replica applies entries immediately. If the disk filled up first, the replica could not
+                # apply them, and so could not serve reads.
                 is_awaited = group.lead is not None and (
                     not group.lead.followers or self._on_committed(group, now, out)
                 )
@@ -316,14 +327,17 @@ class Replicas:
         group.applied(output)
 
     def tick(self, number: int, now: float, output: Output) -> None:
-        """Tick a group now, so that it confirms new reads. This may append the entry that promotes a learner."""
+        """Run a group's timers now, so that it confirms new reads.
+
+        This may append the entry that promotes a learner.
+        """
         group = self.groups[number]
         group.tick(now, output)
         if group.log.is_unsynced(self.engine.durable_lsn):
             self.mark_unsynced(number)
 
     def mark_unsynced(self, number: int) -> None:
-        """Record that a group may have written to the log."""
+        """Record that a group may have written to the log, so that the group is notified when the write is durable."""
         self._unsynced[number] = None
         if self._earliest_poll_at < self.poll_at:
             self.poll_at = self._earliest_poll_at

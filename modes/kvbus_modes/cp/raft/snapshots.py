@@ -1,13 +1,13 @@
 """Raft snapshots, which send a group's records at one applied index to a replica that needs trimmed entries.
 
 The leader reads the records from a point-in-time view of the engine and sends them in parts. It sends each part when
-the previous one is durable on the replica.
+the previous part is durable on the replica.
 
-The replica first drops its data, and its log then ends with the snapshot's last entry. Until all data has arrived, the
+The replica first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived, the
 replica votes, but it does not accept entries, start elections or serve requests. This also holds after a restart.
 
-A replica that already has a snapshot's last entry keeps its state, because a leader resends a snapshot if it missed the
-acknowledgement.
+A leader that misses the acknowledgement sends the snapshot again. A replica that already has the snapshot's last entry
+therefore keeps its state and only acknowledges the snapshot.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from kvbus_modes.cp import frames
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
 _BACKLOG_BYTES, _BACKLOG_PART_SCALE = 16 << 20, 8
-"""Once the log is this large, writes are outpacing the snapshot, and the size of each part grows by this factor."""
+"""When the log reaches ``_BACKLOG_BYTES``, writes are outpacing the snapshot, so parts grow by the scale factor."""
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
 
@@ -59,7 +59,8 @@ class OutgoingSnapshot:
         self.group, self.peer, self._snapshot = group, peer, snapshot
         index = group.log.applied
         self.place, self._index_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
-        # An empty record is the remainder of an interrupted delete, and would crash a node of an earlier version.
+        # Skip empty records, which an interrupted delete leaves behind. They would crash a node that runs an earlier
+        # version.
         self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
         self.is_last = False
         self.sent_at = 0.0
@@ -84,7 +85,10 @@ class OutgoingSnapshot:
         return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
 
     def is_obsolete(self) -> bool:
-        """Return whether the snapshot is obsolete: another node leads, or the follower has it or was removed."""
+        """Return whether the snapshot is no longer needed.
+
+        This is the case if this node's term as leader is over, or if the follower has caught up or has left the group.
+        """
         lead = self.group.lead
         if lead is None or lead.term != self.place.term or self.peer not in lead.followers:
             return True
@@ -113,7 +117,7 @@ class Snapshots:
             self._heads.setdefault(number, []).extend(space.engine_head(partition) for space in spaces)
         self._sending: OutgoingSnapshot | None = None
         self._paused_until = 0.0
-        # The last stored part of each snapshot that is being received, by group.
+        # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
         self._waiters = CommitWaiters(engine)
         # The groups in which reading a snapshot encountered corruption. The caller clears the entries.
@@ -268,7 +272,8 @@ class Snapshots:
         Raises:
             ReadOnly: the disk is full.
         """
-        # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
+        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
+        # notified, so wait until nothing is queued.
         if self._engine.applied_lsn > self._engine.durable_lsn:
             return False
         for head in self.key_prefixes(number):
@@ -284,7 +289,7 @@ class Snapshots:
             return True
 
     def key_prefixes(self, group: int) -> Sequence[bytes]:
-        """Return the engine key prefixes of the group's records."""
+        """Return the prefixes under which the engine stores the group's records."""
         return self._heads.get(group, ())
 
 

@@ -12,13 +12,20 @@ from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
 FINAL, LEADS, MORE, LOST_VOTES = 1, 2, 4, 8
-"""Flags about the source: it has stopped, it leads the group, it has more entries, or it may have lost votes."""
+"""Flags that describe the source's replica.
+
+FINAL: it has stopped permanently. LEADS: it leads the group. MORE: it has more entries to send. LOST_VOTES: it may have
+lost its record of the votes that it cast, or it cannot supply the data.
+"""
 _REQUEST = Struct("<QQQQI")
 _ENTRIES = Struct("<QQQQBI")
 
 
 class TransferRequest(NamedTuple):
-    """A target's progress: its last log index and term, its applied index, and the snapshot parts received."""
+    """The target node's request for more data, which states how much the target already has.
+
+    It holds the last log index and term, the applied index, and the number of parts received of the current snapshot.
+    """
 
     last: int
     last_term: int
@@ -27,7 +34,7 @@ class TransferRequest(NamedTuple):
     parts: int
 
     def encode(self) -> bytes:
-        """Encode a CARRY."""
+        """Encode the payload of a CARRY frame, with which the target requests data."""
         return _REQUEST.pack(*self)
 
 
@@ -43,7 +50,7 @@ class Entries(NamedTuple):
     entries: Sequence[bytes]
 
     def encode(self) -> bytes:
-        """Encode a CARRIED that holds entries."""
+        """Encode the payload of a CARRIED frame, with which the source responds."""
         head = _ENTRIES.pack(*self[:5], len(self.terms))
         return b"\0" + head + array("Q", self.terms).tobytes() + pack_full_column(list(self.entries))
 

@@ -1,4 +1,8 @@
-"""Starts, stops and moves this node's Raft replicas when the topology changes."""
+"""Starts, stops and moves this node's Raft replicas when the topology changes.
+
+A move transfers a replica from its previous owner (the *source*) to its new owner (the *target*). A *learner* is a
+replica that may have lost its entries or its record of the votes that it cast (see :mod:`kvbus.consensus.quorum`).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class ReplicaMoves:
         self._groups = groups
         self._snapshots = snapshots
         self._new_group, self._log_of = new_group, log_of
-        # For each replica, the epoch of the move that brought it to this node, or 0 if it was not moved here.
+        # Maps each group to the topology epoch of the move that brought its replica here, or to 0 if there was no move.
         self._move_epochs: dict[int, int] = {}
         # The replicas that this node has offered to take over since it started.
         self._offered: set[int] = set()
@@ -49,7 +53,8 @@ class ReplicaMoves:
     def apply_topology(self, now: float, output: Output, *, may_have_lost_votes: bool = False) -> list[int]:
         """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
 
-        ``may_have_lost_votes`` means that the node may have lost votes. An incomplete replica then starts as a learner.
+        ``may_have_lost_votes`` is True if the node may have lost its on-disk record of the votes that it cast. A
+        replica whose transfer is incomplete then starts as a learner.
         """
         topology, stopped = self._topology, list[int]()
         self.source.release_transferred()
@@ -59,13 +64,14 @@ class ReplicaMoves:
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
             place = move.epoch if move is not None and move.target == self._me else 0
             if place and number in self._groups and self._move_epochs.get(number) != place:
-                # This node missed that the replica moved away and is now moving back, so its local state is obsolete.
+                # The replica moved away without this node noticing, and is now returning. The local copy is obsolete.
                 self._groups.pop(number).stop(now, output)
                 stopped.append(number)
             if self._me in owners and number in self._groups:
                 self._groups[number].set_members(owners, now, output)
             elif self._me in owners:
-                # A sole replica has no leader to rebuild it, so it needs its source even after it has lost votes.
+                # A group with one replica has no leader to rebuild from. Such a replica is copied from the previous
+                # owner even if this node has lost its voting record.
                 is_lost = move is None or move.source is None or (may_have_lost_votes and len(owners) > 1)
                 log = self._log_of(number, place)
                 if is_lost or not place or not log.learner or log.has_taken_over:
@@ -102,14 +108,20 @@ class ReplicaMoves:
         self._record_takeovers()
 
     def _record_takeovers(self) -> None:
-        """Record takeovers in the log. Each poll repeats this, because a full disk may reject or undo the record."""
+        """Record in the log that the replicas that moved here have joined their groups.
+
+        Every poll repeats this, because the write may fail or be rolled back when the disk is full.
+        """
         for number in self._topology.state.moves:
             if number in self._groups:
                 with suppress(ReadOnly):
                     self._groups[number].log.record_takeover()
 
     def replicas_with_votes(self) -> dict[int, Group]:
-        """Return the replicas whose votes matter: the active ones, and the stopped ones that wait for their target."""
+        """Return the running replicas, and the stopped replicas whose new owner has not taken over yet.
+
+        A stopped replica is included because its term and vote will be passed on to the new owner.
+        """
         return self.source.stopped | self._groups
 
     @property
@@ -144,9 +156,9 @@ class ReplicaMoves:
     def _has_nothing_to_copy(self, number: int) -> bool:
         """Return whether this node replaces a force-removed owner, and no remaining owner can supply the data.
 
-        A group of learners, such as one that never had a leader, cannot elect one until every member responds. This
-        node therefore joins as an empty learner. Such an election needs the vote of every member, so the most complete
-        log wins.
+        If all members are learners, as in a new group, they cannot elect a leader until every member responds. This
+        node therefore joins as an empty learner instead of waiting for data. This is safe: the election needs every
+        member's vote, so the most complete log wins.
         """
         copy, owners = self.target.transfers.get(number), mask_of(self._topology.owners[number])
         if copy is None or copy.is_moving or copy.is_corrupt or not owners & ~self._topology.living:
@@ -156,7 +168,8 @@ class ReplicaMoves:
     def _keeps_quorum(self, number: int) -> bool:
         """Return whether a group can still commit once this node is a member.
 
-        An additional member raises the majority, but starts as a learner, which counts only if all members respond.
+        Adding a member can raise the quorum size. The new member starts as a learner, and a learner counts towards a
+        quorum only if all members respond.
         """
         state, members = self._topology.state, self._topology.raft_voters[number]
         if any(owner not in state.goal[number] for owner in state.owners[number]):
@@ -166,7 +179,10 @@ class ReplicaMoves:
         return reachable >= min(len(members), (len(members) + 1) // 2 + 1)
 
     def has_taken(self, partition: int) -> bool:
-        """Return whether the partition's replica is active here. Only the first partition of a group has one."""
+        """Return whether the partition's replica is running on this node.
+
+        Only the first partition of a Raft group has a replica. The result is True for the other partitions.
+        """
         return self._topology.raft_group_of[partition] != partition or partition in self._groups
 
     def holds_nothing(self) -> bool:
@@ -191,7 +207,8 @@ class ReplicaMoves:
             self.source.absent.pop(number, None)
             log = self._log_of(number, place)
             if log.learner and not log.applied:
-                # A previous process may have exited while it was removing a replica of this group.
+                # Drop leftover records. The node may have stopped while it was removing an earlier replica of this
+                # group.
                 with suppress(ReadOnly, CorruptionError):
                     self._snapshots.drop(number)
             self.target.transfers[number] = IncomingReplica(
@@ -199,7 +216,7 @@ class ReplicaMoves:
             )
 
     def _sources(self) -> dict[int, Sequence[NodeIndex]]:
-        """Return for each copy the nodes that can supply it; the source of its move, if there is one, comes first."""
+        """Map each incoming replica to the nodes that can supply its data, with the previous owner first."""
         sources: dict[int, Sequence[NodeIndex]] = {}
         for number in self.target.transfers:
             move_source = self._move_source(number)
@@ -208,7 +225,10 @@ class ReplicaMoves:
         return sources
 
     def _move_source(self, number: int) -> NodeIndex | None:
-        """Return the node whose replica moves here, or None if that replica is lost or the group gains a replica."""
+        """Return the node whose replica moves here.
+
+        Return None if that node's replica is lost, or if this node's replica is an addition to the group.
+        """
         state = self._topology.state
         move = state.moves.get(number)
         return source_of(state, number) if move is None else move.source

@@ -35,7 +35,10 @@ _REMOVED_KEYS = 128
 _IDLE_TIMEOUT_SECONDS = 5.0
 """How long a target may be silent before the source serves another target."""
 _CORRUPT_SECONDS = 60.0
-"""How long snapshots of a corrupt group are rejected. Then one is tried again, because read errors can be temporary."""
+"""How long the source rejects snapshot requests for a corrupt group.
+
+After this time it tries to read a snapshot again, because read errors can be temporary.
+"""
 
 
 class TransferSource:
@@ -69,7 +72,7 @@ class TransferSource:
         self._ranges: list[tuple[bytes, bytes]] = []
         self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
-        # The groups whose snapshot encountered corruption, and when the next snapshot may be tried.
+        # Maps each group whose snapshot encountered corruption to the time at which the next snapshot may be tried.
         self._corrupt: dict[int, float] = {}
 
     def handle_request(
@@ -81,10 +84,14 @@ class TransferSource:
         now: float,
         out: Effects,
     ) -> None:
-        """Send a target the data that it lacks. ``step_down`` transfers the leadership of a departing replica."""
+        """Send a target node the data that it lacks.
+
+        If the replica that is moving away leads its group, the callback ``step_down`` transfers the leadership.
+        """
         group = self.stopped.get(number) or self._groups.get(number)
         if group is None or not self._has_data_for(group, request):
-            # After the takeover the target continues as a learner with what it has.
+            # This node has nothing to send. If the target already owns the replica, the FINAL flag tells it to stop
+            # waiting and to join the group as a learner with the data that it has.
             move = self._topology.state.moves.get(number)
             is_final = move is not None and (move.source, move.target) == (self._me, peer)
             self._reject(peer, number, request, FINAL * is_final, out)
@@ -116,12 +123,15 @@ class TransferSource:
             self._send(peer, number, self._payload, out)
             return True
         if not (log.first - 1 <= at <= log.last and log.has(at, request.last_term)):
-            # Applied entries are committed, so they are identical on both nodes.
+            # The target's last entry is not in this log. Resume from the target's applied index, because applied
+            # entries are committed and therefore identical on both nodes.
             at = request.applied
         if number in self._corrupt:
-            # Another owner may have supplied committed entries beyond this log. They supersede it.
+            # Another owner may have sent the target committed entries beyond the end of this log. Those entries
+            # supersede this log.
             at = min(at, log.last)
-        # A target without data does not expect entries from a learner.
+        # Send a snapshot if the log does not cover the target's position. A learner also sends a snapshot to an empty
+        # target, which does not expect entries from a learner.
         if not log.first - 1 <= at <= log.last or (log.learner and not at):
             if now < self._corrupt.get(number, -inf):
                 self._reject(peer, number, request, flags, out)
@@ -144,9 +154,9 @@ class TransferSource:
         self._send(peer, number, Entries(request.last, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
 
     def _has_data_for(self, group: Group, request: TransferRequest) -> bool:
-        """Return whether a replica can serve a target.
+        """Return whether the local replica has data that it can send to a target node.
 
-        A stopped learner can, because it may be the only replica that has the latest writes.
+        A learner qualifies only after it has stopped, because it may then be the only replica with the latest writes.
         """
         log = group.log
         if log.learner and log.is_whole:
@@ -154,7 +164,7 @@ class TransferSource:
         return log.is_whole
 
     def release_transferred(self) -> None:
-        """Release the replicas whose targets have everything."""
+        """Schedule the removal of each stopped replica whose target node has received everything."""
         moves = self._topology.state.moves
         for number in list(self.stopped):
             if number not in moves or moves[number].source != self._me:
@@ -162,7 +172,10 @@ class TransferSource:
                 self.left_over[number] = None
 
     def close_idle_snapshot(self, now: float) -> None:
-        """Close a snapshot whose target has stopped asking, because it keeps obsolete tables on the disk."""
+        """Close the snapshot if its target has stopped requesting parts.
+
+        An open snapshot keeps obsolete tables on disk.
+        """
         if self._sending is not None and now >= self._sending[2].sent_at + _IDLE_TIMEOUT_SECONDS:
             self._close_snapshot()
 

@@ -9,6 +9,9 @@ The replica continues on this node as if its disk had been moved here. A transfe
 
 No quorum changes size, and no other member has to help, so a bare majority is sufficient. If the source is corrupt or
 empty, another owner supplies the committed data. The term and the vote come only from the source.
+
+A replica has *lost votes* if its on-disk record of the votes that it cast is missing or out of date. Such a replica
+joins its group as a *learner* (see :mod:`kvbus.consensus.quorum`).
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class IncomingReplica:
     """The state of one replica that is being transferred to this node.
 
     Attributes:
-        place: The epoch of the move, or 0 until the topology names this node as the owner.
+        place: The topology epoch of the move, or 0 until the topology names this node as the owner.
         giver: The node that the replica moves away from.
         source: The node that is currently being asked for data.
         is_moving: The replica moves from another node. Otherwise it is a new replica, and the source keeps its own.
@@ -143,7 +146,7 @@ class TransferTarget:
         return done
 
     def _choose_source(self, copy: IncomingReplica, sources: Sequence[NodeIndex], now: float) -> None:
-        """Prefer the node that the replica moves from, and switch owners whenever one cannot supply the data."""
+        """Choose the node to fetch from: the previous owner, or another owner if the current source has no data."""
         reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
         copy.giver = sources[0] if copy.is_moving else None
         if copy.source is None or copy.source not in reachable:
@@ -222,11 +225,13 @@ class TransferTarget:
             return
         is_substitute = copy.giver not in (None, copy.source)
         if is_substitute and reply.commit < reply.previous + len(reply.entries):
-            # Only the node that the replica moves from decides which uncommitted entries the replica holds.
+            # Take only committed entries from another owner. Uncommitted entries must come from the node that the
+            # replica moves from.
             count = max(0, reply.commit - reply.previous)
             reply = reply._replace(terms=reply.terms[:count], entries=reply.entries[:count], flags=reply.flags & ~MORE)
         if reply.entries:
-            # The log may hold entries from another source, which this one has not confirmed or is about to replace.
+            # The log may hold entries from an earlier source. The current source has not confirmed them and may be
+            # about to replace them.
             copy.commit = min(copy.commit, reply.previous)
             log.append_from_leader(reply.previous, reply.terms, reply.entries, copy.commit)
         copy.commit = max(copy.commit, min(reply.commit, reply.previous + len(reply.entries)))
@@ -240,10 +245,12 @@ class TransferTarget:
             return
         has_data = has_all and (copy.is_substituted or not copy.is_source_empty)
         copy.is_near = has_data and not reply.flags & LEADS * copy.is_moving
-        # The source may have stopped for another target, or under a topology that this node has not received yet.
+        # FINAL counts only once this node's topology names it as the owner (``copy.place``). The source may have
+        # stopped for another target, or under a topology that this node has not received yet.
         if has_all and reply.flags & FINAL and copy.place:
             if not reply.flags & LOST_VOTES:
-                # Another owner may have supplied entries of a term that the source never saw, and so never voted in.
+                # Another owner may have supplied entries from a later term than the source's. The source cast no vote
+                # in that term, so none is saved.
                 term = max(reply.term, log.term_at(log.last))
                 log.save(term, reply.vote if term == reply.term else 0)
             copy.is_final = True
@@ -260,7 +267,8 @@ class TransferTarget:
         if copy.is_final and copy.done_at is None and (log.durable == log.last or copy.is_forgetful):
             if not copy.is_forgetful:
                 log.promote()
-            # A replica that may have lost votes joins as a learner, as the source would have.
+            # A replica that may have lost votes is not promoted. It joins as a learner, as it would have on the source
+            # node.
             copy.done_at = self._engine.applied_lsn
             out.commit = True
 

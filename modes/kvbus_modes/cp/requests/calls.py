@@ -1,4 +1,7 @@
-"""Splits client calls into requests to Raft groups, and delivers the results to the calls."""
+"""Splits client calls into requests to Raft groups, and delivers the results to the calls.
+
+The operations arrive in *columns*: batches of one kind of operation, stored as parallel lists.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,10 @@ _PART_BYTES = 4 << 20
 def split_operations(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int], limits: Limits
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
-    """Split operations by Raft group. Repeated writes to a key are split too, because an entry writes a key once.
+    """Split operations into one request per Raft group. ``group_of`` maps partitions to groups.
 
-    Within a group, the parts preserve the order of the writes to each key. ``group_of`` maps partitions to groups.
+    Repeated writes to a key go into separate requests, because a log entry can write a key only once. The requests
+    preserve the order of the writes to each key.
     """
     engine_keys = locator.engine_keys(columns.keys)
     if columns.kind == "incr":
@@ -153,7 +157,10 @@ class Calls:
                 out.reply(call)
 
     def _receipt(self, group: int, answers: Sequence[Answer], term: int) -> Receipt | None:
-        """Describe the guarantee behind the results. A stale read is served locally and has a ``term`` of 0."""
+        """Build the consistency report (receipt) for the client.
+
+        ``term`` is 0 for a stale read, which is served locally.
+        """
         revisions = [answer[0] for answer in answers if not isinstance(answer, ClientError)]
         if not revisions:
             return None

@@ -3,9 +3,10 @@
 The leader knows in advance which value the key will have when the entry is applied, even if earlier entries are still
 uncommitted. A leader never changes its own log, so the entry either commits after exactly those entries or not at all.
 
-An increment with an id (``once``) is idempotent. Its entry also writes a receipt, which is a record that sorts after
-all user keys of the partition. The receipt's key consists of the hour and a hash. A retry within an hour receives the
-value stored in the receipt. Leaders remove receipts that are older than two hours.
+An increment with an id (``once``) is idempotent. Its entry also writes a *receipt*, which is a record that stores the
+result for deduplication. (It is unrelated to the receipt that a client can request.) The receipt's key is the hour of
+the increment plus a hash of the counter's key and the id, and sorts after all user keys of the partition. A retry
+within an hour receives the value stored in the receipt. Leaders remove receipts that are older than two hours.
 
 An entry has one expiry time for all its keys, so a receipt is stored with the expiry time of its counter. That time
 means nothing for the receipt: lookups ignore it, and the removal of expired records skips receipts.
@@ -30,7 +31,7 @@ Numbers = list[bytes | ClientError]
 """The result of each increment in a request: the new value as text, or an error."""
 
 MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
-"""The maximum length of a user's engine key. The keys of receipts are longer."""
+"""The maximum length of a user's key as stored in the engine. The keys of receipts are longer."""
 _HOUR_MS = 3_600_000
 _BEFORE_ANY_EXPIRY_MS = 0
 _REMOVAL_BATCH_KEYS = 500
@@ -93,7 +94,7 @@ def increments(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> tu
 class Receipts:
     """Finds obsolete receipts. A leader scans for them once an hour, one group at a time.
 
-    ``heads`` returns the engine key prefixes of a group's records.
+    The callback ``heads`` returns the prefixes under which the engine stores a group's records.
     """
 
     def __init__(self, engine: Engine, heads: Callable[[int], Sequence[bytes]]) -> None:
@@ -123,7 +124,7 @@ def _receipts(key: bytes, increment_id: bytes, time_ms: int) -> list[bytes]:
     """Return the key for an increment's receipt, followed by the other keys at which a receipt may already exist."""
     digest = blake2b(pack("<I", len(key)) + key + increment_id, digest_size=16).digest()
     head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS
-    # The previous leader's clock may have been ahead of this node's clock.
+    # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
     return [head + pack(">I", each) + digest for each in (hour, hour - 1, hour + 1)]
 
 

@@ -54,7 +54,7 @@ class Requests:
         # Proposals by group and log index.
         self._proposed: defaultdict[int, dict[int, Proposal]] = defaultdict(dict)
         self._forwarded: dict[int, Request] = {}
-        # This tick's writes, by group. Appending and replicating them together costs about as much as one write.
+        # Maps each group to this step's writes. Appending and replicating them together costs about as much as one.
         self._writes: dict[int, list[Request]] = {}
         # The groups with reads for which the leader has not requested confirmation yet.
         self.unconfirmed: dict[int, None] = {}
@@ -79,8 +79,9 @@ class Requests:
         self._dispatch(request, now, output, out)
 
     def committed(self, group: Group, now: float, out: Effects) -> bool:
-        """Complete the committed unconditional writes, and return whether other writes wait for their entries
-        to apply.
+        """Complete the unconditional writes that are committed.
+
+        Return True if other writes are committed too, but cannot complete until their entries are applied.
         """
         proposals, applicable = self._proposed[group.number], group.applicable
         for index in sorted(proposals):
@@ -107,7 +108,11 @@ class Requests:
     def _complete_proposal(
         self, proposal: Proposal, term: int, outcomes: list[Outcome], now: float, out: Effects
     ) -> None:
-        """Complete a proposal whose index holds an entry of ``term``. Another leader may have overwritten the entry."""
+        """Complete a proposal whose log index has been applied.
+
+        ``term`` is the term of the applied entry. If the proposal has a different term, another leader has overwritten
+        the proposed entry.
+        """
         end = 0
         for request in proposal.requests:
             begin, end = end, end + len(request.asked.keys)
@@ -150,7 +155,7 @@ class Requests:
         )
 
     def retry_reads(self, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
-        """Dispatch reads again that this node can no longer serve as the leader."""
+        """Route reads again, because this node lost the leadership before it could serve them."""
         for request in requests:
             if request.number in self.in_flight:
                 self._dispatch(request, now, output, out)
@@ -205,7 +210,10 @@ class Requests:
                     self._dispatch(request, now, output, out)
 
     def sweep(self, now: float, output: Output, out: Effects) -> None:
-        """Fail the requests that have timed out or whose group has long had no leader, and retry the waiting ones."""
+        """Retry the waiting requests.
+
+        Fail a request if it has timed out, or its group has been leaderless for too long.
+        """
         for request in list(self.in_flight.values()):
             if now >= request.deadline:
                 self._abort(request, "the deadline passed", now, out)
@@ -235,7 +243,7 @@ class Requests:
         elif request.is_from_peer:
             self._redirect(request, group.leader if group.leader != self._me else None, now, out)
         elif self._is_leaderless(number, now):
-            # A network partition may affect only the link to the leader.
+            # A network partition may affect only this node's link to the leader, so try another member.
             self._forward_to_member(request, now, out)
 
     def _can_forward(self, request: Request, leader: NodeIndex | None) -> bool:
@@ -252,7 +260,7 @@ class Requests:
             self._writes.setdefault(group_request.group, []).append(request)
 
     def propose(self, now: float, output: Output, out: Effects) -> None:
-        """Append this tick's writes to their groups' logs, in order of arrival."""
+        """Append this step's writes to their groups' logs, in order of arrival."""
         writes, self._writes = self._writes, {}
         for number, found in writes.items():
             group = self._replicas.groups[number]

@@ -1,9 +1,10 @@
-"""Linearizable gets from the local replica, whether leader or follower. All groups in a tick share one round trip.
+"""Linearizable gets from the local replica, whether it is the leader or a follower.
 
 In a group of up to three replicas, the leader and any other replica form a majority. If both are in the same term after
 a read has arrived, no later leader was elected before the read. The leader's commit index then covers every
-acknowledged write. A follower therefore asks its leader, and a leader asks its followers. The local replica serves the
-read once it has applied its log up to that index.
+acknowledged write. To confirm a read, a follower therefore asks its leader for the term and the commit index, and a
+leader asks its followers for their terms. The local replica serves the read once it has applied its log up to the
+leader's commit index. Gets that arrive together share one round trip, even if they belong to different groups.
 
 Reads that cannot take this path fall back to the leader, like writes (see :mod:`.dispatch`).
 
@@ -190,7 +191,8 @@ class LocalReads:
     def sweep(self, now: float, out: Effects, *, everything: bool = False) -> None:
         """Send gets that have waited too long to the leader instead.
 
-        ``everything`` does so for all gets. It is set when the links, the members or this node's log have changed.
+        If ``everything`` is True, all waiting gets are sent to the leader. The caller sets it when the links or the
+        members have changed, or when a log append has failed.
         """
 
         def stays(gets: _Gets) -> bool:
@@ -210,7 +212,8 @@ class LocalReads:
 def _term_and_commit(group: Group | None) -> tuple[int, int]:
     """Return a replica's term and commit index.
 
-    Both are 0 for a learner. The commit index is 0 unless the replica leads and has committed an entry in its term.
+    Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index. Every
+    other replica reports 0.
     """
     if group is None or group.log.learner:
         return 0, 0

@@ -1,4 +1,4 @@
-"""Turns the writes that a leader has received in one tick into Raft log entries."""
+"""Turns the writes that a leader has received in one step of the node into Raft log entries."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SHARED_BYTES = 1 << 20
 class Proposal:
     """The requests that wait for one entry of ``term``, in the order of the entry's keys.
 
-    ``is_blind`` means that all writes are unconditional, so their outcome is known before the entry is applied.
+    ``is_unconditional`` is True if no write expects a revision, so the outcome is known before the entry is applied.
     """
 
     term: int

@@ -13,7 +13,7 @@ _MAX_DELAY_SECONDS = 0.01
 
 
 class PutBatcher:
-    """Delays puts until they far outnumber the puts in flight, or until ``due_at``.
+    """Delays puts until the delayed puts far outnumber the puts in flight, or until the time ``due_at``.
 
     ``since`` is the arrival time of the oldest put in the batch.
     """

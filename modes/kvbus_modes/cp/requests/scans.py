@@ -1,4 +1,4 @@
-"""Scans, which read the partitions in ring order. Each is read at its leader, unless a stale read is allowed."""
+"""Scans, which read the partitions in ring order. The leader reads each partition, unless the scan may be stale."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest, NotLeader
 
 _PAGE_SHARE = 0.5
-"""The fraction of its deadline after which a page is returned with the keys found so far."""
+"""The fraction of a request's deadline after which the page is returned with the keys found so far."""
 _PAGE_BYTES = 1 << 20
 _MAX_LOCAL_PARTITIONS = 64
 """The maximum number of partitions read locally for one page. The node serves no other requests meanwhile."""
