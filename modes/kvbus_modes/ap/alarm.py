@@ -1,7 +1,7 @@
 """The timer for the deadlines and hedged reads of batches in flight.
 
-When the timer fires, the mode sweeps all batches in flight. Wake-up times are therefore rounded up to a common
-interval, so that many batches share one sweep.
+When the timer fires, the mode checks every batch in flight, which is called a *sweep*. Wake-up times are rounded up to
+a common interval, so that many batches share one sweep.
 """
 
 from __future__ import annotations

@@ -24,7 +24,10 @@ from kvbus.errors import ClientError, Corrupt, NoQuorum
 from kvbus_modes.ap.alarm import SWEEP_SECONDS, round_up_to
 
 LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
-"""How long a batch waits for late responses after the reply, to track each link's outstanding requests and latency."""
+"""How long a batch waits for late responses after the reply, and the interval to which that time is rounded.
+
+Late responses are needed to track each link's outstanding requests and latency.
+"""
 _STEP_SHARE = 0.05
 """The precision of a deadline, as a fraction of the timeout. It is never coarser than ``SWEEP_SECONDS``."""
 PEER_UNREADABLE = "another node's replica is corrupt or is still being rebuilt"
@@ -72,7 +75,7 @@ class Batch:
         self.awaited = 0
         self.lost = 0
         self.replied = False
-        # The reason why a replica could not be read, or the empty string if there was no such replica.
+        # The reason why a replica could not be read. It is empty if no replica was unreadable.
         self.damage = ""
 
     def too_few_replicas_error(self) -> ClientError:

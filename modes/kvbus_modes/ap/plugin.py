@@ -22,12 +22,12 @@ class ApPlugin:
         return ApMode(context)
 
     def clock(self, token: bytes) -> dict[int, int]:
-        """Count the events that a context covers, by server short id."""
+        """Map each node's short id (its numeric id) to the number of its writes that a context covers."""
         return Context.from_bytes(token).clock()
 
     def dots(self, token: bytes) -> Sequence[tuple[int, int, int, int]]:
-        """Return each range of dots in a context as (server short id, epoch, first counter, last counter).
+        """Return each range of consecutive writes in a context, for debugging.
 
-        The result is meant for debugging.
+        A range is the tuple (the node's short id, version epoch, first counter, last counter).
         """
         return [(*actor, first, last) for actor, first, last in Context.from_bytes(token).dots()]

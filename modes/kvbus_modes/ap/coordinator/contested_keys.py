@@ -1,6 +1,6 @@
 """Tracking of contested keys, which several nodes are writing concurrently.
 
-A lagging replica coordinates writes without having seen those of the other replicas, and each such write forces a merge
+A lagging replica coordinates writes without having seen the other replicas' writes, and each such write forces a merge
 on every replica. A coordinator that learns of the conflict therefore waits for all replicas on its next writes to these
 keys. This keeps a backlog of merges from building up.
 """
@@ -13,13 +13,17 @@ MAX_KEYS = 1 << 16
 
 
 class ContestedKeys:
-    """The engine keys for which a replica reported siblings of the last version that it was sent."""
+    """The keys for which a replica reported that it holds other versions besides the last one that it was sent."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, None] = {}
 
     def add(self, keys: Iterable[bytes]) -> None:
-        """Mark ``keys`` as contested. A full set is cleared first, which only makes writes to its keys wait less."""
+        """Mark ``keys`` as contested.
+
+        If the set is full, it is cleared first. The only effect is that writes to the forgotten keys no longer wait for
+        all replicas.
+        """
         if len(self._keys) >= MAX_KEYS:
             self._keys.clear()
         self._keys.update(dict.fromkeys(keys))

@@ -18,7 +18,14 @@ from kvbus_modes.ap.versions.siblings import EpochLease
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LocalData:
-    """This node's data: its records, the partitions that it owns, its epoch lease and the repair of corrupt records."""
+    """This node's data.
+
+    Attributes:
+        replica: The local records.
+        ownership: The partitions for which this node counts as a replica.
+        lease: The source of unique identifiers for new versions.
+        repairs: The repair of corrupt records.
+    """
 
     replica: Replica
     ownership: Ownership

@@ -1,6 +1,9 @@
 """Dispatch of client requests: admission control, quorum selection, fallback nodes and forwarding.
 
 A write is coordinated by a node that holds a replica of its key. Any node can coordinate reads and scans.
+
+A *tick* holds the time and the input for one step of the node. Its operations arrive in *columns*: batches of one kind
+of operation, stored as parallel lists.
 """
 
 from __future__ import annotations
@@ -148,7 +151,10 @@ class Coordinator:
                 self._forward(located, stale, now, out)
 
     def _admit(self, columns: RequestColumns, now: float, out: Effects) -> RequestColumns | None:
-        """Count the operations as pending and shed those over the limit. Return the rest, or None if all were shed."""
+        """Count the operations as pending, and reject any that exceed the limit on pending operations.
+
+        Return the admitted operations, or None if all were rejected.
+        """
         count = len(columns.calls)
         room = max(0, self._limits.pending_ops - self.answers.pending)
         self.answers.pending += count
@@ -200,7 +206,7 @@ class Coordinator:
     def serve_forward(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
         """Coordinate a request that ``peer`` forwarded.
 
-        It is added to this tick's requests and runs after the reads.
+        The request is added to the current tick's requests and runs after the reads.
         """
         forwarded = Tick(tick.now, tick.wall_ms)
         self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])

@@ -1,8 +1,8 @@
-"""Forwarding of writes to another coordinator, if this node has no replica of the key or a corrupt one.
+"""Forwarding of writes to another coordinator, when this node's replica of the key is missing or corrupt.
 
 A write is forwarded at most once, and each batch is encoded as one client request. A batch that has been sent may have
 been applied. Any failure in transit is therefore reported as ``timeout``, and the batch is never retried on another
-node. Definite errors from the coordinator are relayed to the client.
+node. The coordinator's definite errors, which mean that nothing was written, are relayed to the client.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ _HEAD_BYTES = 512
 _ITEM_OVERHEAD_BYTES = 5
 _STEP_SHARE = 0.02
 _DEADLINE_SHARE = 0.95
-"""Larger than the coordinator's share of the deadline, so that there is time to relay its timeout reply."""
+"""The fraction of the client's deadline for which this node waits for the coordinator.
+
+The coordinator uses a smaller fraction, so that its timeout reply arrives in time to be relayed.
+"""
 
 
 @dataclass(slots=True)
@@ -121,7 +124,7 @@ class Forwarder:
 
 
 def split_requests(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
-    """Split the operations of one tick into requests that stay within the limits on size and key count."""
+    """Split a batch of operations into requests that stay within the limits on size and key count."""
     chosen: list[int] = []
     room = limits.request_bytes - _HEAD_BYTES
     for index, texts in enumerate(zip(columns.keys, columns.values, columns.contexts, strict=True)):

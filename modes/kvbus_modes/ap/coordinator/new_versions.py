@@ -15,7 +15,7 @@ from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, live_count
 
 
 class VersionFactory:
-    """Assigns a dot, a causal context and a timestamp to each write."""
+    """Assigns each write a dot (its unique identifier), a causal context and a timestamp."""
 
     def __init__(
         self, *, replica: Replica, lease: EpochLease, answers: Replies, metrics: Metrics, sibling_cap: int
@@ -67,9 +67,10 @@ class VersionFactory:
 
 
 def _first_context_per_key(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
-    """Return the contexts, with the empty context for every operation on a key after the first.
+    """Return ``contexts``, but with the empty context for the second and later operations on each key.
 
-    This keeps later operations off the fast path, because they must build on the record that the first one creates.
+    The empty context keeps those operations off the fast path. They must build on the record that the key's first
+    operation creates.
     """
     first = dict(zip(reversed(keys), range(len(keys) - 1, -1, -1), strict=True))
     return [context if first[key] == at else b"" for at, (key, context) in enumerate(zip(keys, contexts, strict=True))]

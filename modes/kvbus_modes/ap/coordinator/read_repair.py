@@ -1,4 +1,7 @@
-"""Read repair, which sends the merged records to replicas that returned stale ones. The reply does not wait for it."""
+"""Read repair, which sends the merged records to the replicas that returned stale records.
+
+The reply to the client does not wait for the repair.
+"""
 
 from __future__ import annotations
 

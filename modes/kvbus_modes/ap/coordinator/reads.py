@@ -1,11 +1,11 @@
 """The coordinator of gets: quorum reads with hedging and read repair.
 
-The coordinator queries as many replicas as the quorum needs and merges their responses. It queries another replica when
-one is unreachable or slow.
+The coordinator queries as many replicas as the quorum needs and merges their responses. If a replica is unreachable or
+slow, the coordinator queries an additional replica (a *hedged* request).
 
 A response may be truncated, because the size of a frame is limited. Keys beyond the end of the shortest response count
-as unread. The call that used up the space gets ``too_large`` for its remaining keys. The keys of later calls in the
-batch are read again.
+as unread. A batch can hold the keys of several client requests (*calls*). The call whose records filled the response
+gets ``too_large`` for its remaining keys. The keys of later calls in the batch are read again.
 """
 
 from __future__ import annotations
@@ -66,11 +66,14 @@ class ReadBatch(Batch):
         self.spare: list[NodeIndex] = []
         self.hedge_at = now
         self.damaged = 0
-        # Each replica's read path for the first key, if ``explain`` was requested.
+        # Maps each replica to the storage structures that it searched for the first key. Used only for ``explain``.
         self.paths: dict[NodeIndex, Mapping[str, object]] = {}
 
     def merged(self) -> Records:
-        """Merge the responses key by key, up to the end of the shortest. Equal responses share one list object."""
+        """Merge the responses key by key, up to the end of the shortest response.
+
+        Equal responses share one list object, so they are not merged.
+        """
         columns = list(self.answers.values())
         if len(columns) == 1:
             # The response may come from the local replica, where the frame size limit has not been applied.
@@ -93,7 +96,7 @@ class ReadBatch(Batch):
         return True
 
     def reports_unreadable(self, records: Records) -> bool:
-        """Return whether a response that was not accepted is well-formed apart from marking records as unreadable."""
+        """Return whether a response was invalid only because it marks some records as unreadable."""
         return UNREADABLE in records and len(records) <= len(self.keys) and all_valid(filter(None, records))
 
     def mark_unreadable(self, node: NodeIndex, damage: str) -> None:
@@ -145,7 +148,7 @@ class ReadCoordinator:
         )
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Start the batches that were split off from earlier reads. Batches split off now wait for the next tick."""
+        """Start the batches that were split off from earlier reads. Any that this splits off wait for the next step."""
         for _ in range(len(self.unasked)):
             self._query_replicas(self.unasked.popleft(), now, wall_ms, out)
         if self.unasked:
@@ -190,7 +193,10 @@ class ReadCoordinator:
             batch.paths[node] = path
 
     def links_up(self, nodes: Sequence[NodeIndex]) -> None:
-        """Let waiting batches query ``nodes`` again. A response can be lost while a link is up at only one end."""
+        """Let waiting batches query ``nodes`` again, now that their links are up.
+
+        A node's earlier response may have been lost while its link was up at only one end.
+        """
         for batch in self.open.values():
             for node in nodes:
                 if batch.lost >> node & 1 and not batch.replied:
@@ -199,7 +205,7 @@ class ReadCoordinator:
                     self._alarm.wake_by(batch.hedge_at)
 
     def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
-        """Query one more replica in each batch for each of ``nodes`` that the batch was waiting for."""
+        """Handle lost links. Each batch queries one more replica for each of ``nodes`` that it was waiting for."""
         for batch in list(self.open.values()):
             for node in nodes:
                 if node in batch.spare:
@@ -321,7 +327,8 @@ class ReadCoordinator:
         if len(batch.answers) > 1:
             self._repair_stale(batch, records, out)
         if len(records) < len(batch.keys):
-            # A response that is far from full stopped before a large record, which is then read separately.
+            # If a truncated response is far from full, the replica stopped before a large record. That record is then
+            # read separately.
             is_full = 2 * sum(map(len, filter(None, records))) >= READ_ANSWER_BYTES
             self._split_unread(batch, len(records), is_full, now, out)
         if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:
@@ -363,7 +370,10 @@ class ReadCoordinator:
         return [records[index] for index in known]
 
     def _handle_unreadable(self, batch: ReadBatch, node: NodeIndex, records: Records, damage: str) -> None:
-        """Count ``node`` as lost. If only some keys are unreadable there, retry them and the rest as two batches."""
+        """Count ``node`` as lost, because it cannot read some records.
+
+        If the node can read the other keys, retry the unreadable keys and the readable keys as two separate batches.
+        """
         damaged = [index for index, record in enumerate(records) if record == UNREADABLE]
         batch.mark_unreadable(node, damage)
         if len(damaged) < len(batch.keys):

@@ -1,4 +1,8 @@
-"""Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts."""
+"""Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts.
+
+A *call* is one client request, which may hold several operations. ``columns`` is a batch of operations, stored as
+parallel lists. A *receipt* reports to the client which replicas responded and which guarantee holds.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,8 @@ class Replies:
             self._metrics.degraded_total += len(columns.calls)
         call = columns.calls[0] if columns.calls and not columns.calls[0].is_divided else None
         if call is not None and call is columns.calls[-1] and len(call.tokens) == len(columns.calls):
-            # The batch is exactly one call that arrived in one frame, so its columns are already the reply.
+            # The batch is exactly one call that arrived in one frame, so the batch's results are already in reply
+            # order.
             call.tokens = list(tokens)
             if values is not None:
                 call.values = list(values)
@@ -133,7 +138,8 @@ class Replies:
     def mark(self, batch: Batch, keyspace: Keyspace, now: float) -> bool:
         """Set the ``degraded`` flag and the receipt on each call of ``batch``. Return whether the batch is degraded.
 
-        A strict quorum below the keyspace's R or W is degraded if too few replicas are responsive to reach that R or W.
+        A request may ask for a strict quorum that is smaller than the keyspace's R or W. Such a request is degraded if
+        too few replicas are responsive to reach the keyspace's R or W.
         """
         acks, replicas = batch.answered.bit_count(), batch.replicas
         degraded = not batch.requirement.met_by(batch.answered)

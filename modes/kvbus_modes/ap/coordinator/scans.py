@@ -3,12 +3,13 @@
 A scan proceeds in *runs*. A run is a sequence of consecutive partitions with the same replicas, and each partition is
 read in key order.
 
-A replica returns a prefix of the sorted range. The *frontier* is the lowest last key among the truncated responses.
-Results beyond it may be incomplete, so a page takes only the keys up to the frontier and continues from there.
+A replica may truncate its response and return only the first keys of the range. Each truncated response ends at some
+key, and the lowest of these keys is the *frontier*. Results beyond the frontier may be incomplete, so a page takes only
+the keys up to the frontier and continues from there.
 
 Tombstones take time to read and produce no results, so the work is limited at three levels. Each response has a limit.
-Each tick has a limit, and the remaining work waits for the next tick. A page that takes too long is returned early,
-with a cursor.
+Each step of the node (a *tick*) has a limit, and the remaining work waits for the next tick. A page that takes too long
+is returned early, with a cursor.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from kvbus_modes.ap.versions.siblings import merge, read
 _TICK_WORK = 1024
 _ITEM_OVERHEAD_BYTES = 32
 _PAGE_SHARE = 0.5
-"""A page that has used this fraction of its timeout starts no further run. The rest is left for the current run."""
+"""The fraction of its timeout after which a page starts no further run, leaving time for the current run to finish."""
 
 Resolve = Callable[[ReplicaSet], Requirement]
 """Returns the quorum that the request needs from the replicas of one run."""
@@ -74,9 +75,12 @@ class ScanBatch(Batch):
     """The remaining TTLs of the values found, if the request asked for them."""
     size: int
     stride: int
-    """A multiplier for the request limit. It grows within one run, so that many tombstones take few round trips."""
+    """A multiplier for the number of keys requested from each replica.
+
+    It doubles after each truncated response within a run, so that skipping many tombstones takes few round trips.
+    """
     queued: bool
-    """Whether the next run is queued. The quorum state is then that of the previous run and must not be evaluated."""
+    """Whether the next run is queued. If so, the quorum state belongs to the previous run and must not be evaluated."""
     resolve: Resolve
 
     def begin_run(self, id: BatchId, replicas: ReplicaSet, requirement: Requirement) -> None:
@@ -287,7 +291,8 @@ class ScanCoordinator:
             elif (
                 verdict is QuorumState.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch
             ):
-                # The topology has changed, and each owner may have lost one of the run's partitions.
+                # The topology has changed, and each owner may have given up one of the run's partitions. Retry the run
+                # under the new topology.
                 batch.release(self._links)
                 batch.damage = ""
                 self._enqueue(batch)

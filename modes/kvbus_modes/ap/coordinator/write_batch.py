@@ -14,11 +14,15 @@ from kvbus_modes.ap.batch import Batch
 
 
 class Versions(NamedTuple):
-    """Coordinated writes, with the tokens for the reply, the records to store and, if known, the previous records.
+    """The new versions that the coordinator has created for a batch of writes.
 
-    A selection has no ``previous``. The parts of a batch are stored in sequence, so later parts must look up the
-    previous records again. ``wall_ms`` is the time of the writes. ``again`` is true if the writes have been stored and
-    sent once before.
+    Attributes:
+        tokens: The contexts for the reply.
+        records: The records to store.
+        wall_ms: The time of the writes.
+        previous: The records that the writes replace, or None if they are unknown. The result of :meth:`select` has
+            None, because the parts of a batch are stored in sequence and later parts must look up the records again.
+        again: True if the writes have been stored and sent once before.
     """
 
     located: Located

@@ -91,7 +91,8 @@ class WriteCoordinator:
         A write to a corrupt local record waits for its repair. If the repair fails, another replica coordinates it.
         """
         if 0 < len(blind := _blind_deletes(located.columns)) < len(located.engine_keys):
-            # The flag for deletes with an empty context applies to a whole frame, so they need their own batch.
+            # Deletes with an empty context need their own batch, because the flag that marks them (SAW_NOTHING) applies
+            # to a whole frame.
             for chosen in (sorted(set(range(len(located.engine_keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
             return
@@ -108,7 +109,8 @@ class WriteCoordinator:
             intact = sorted(set(range(len(keys))).difference(damaged))
             if not intact:
                 return
-            # The records are not read again, because one may have been readable only while it was in memory.
+            # Reuse the records that were just read. A record may have been readable only because it was in memory, so a
+            # second read could fail.
             located, current = located.select(intact), [found[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
@@ -265,7 +267,10 @@ class WriteCoordinator:
         self._check_quorums(batch, now, out)
 
     def _check_quorums(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        """Evaluate a batch and its stragglers. After the reply, keep only the state needed for late responses."""
+        """Evaluate the quorums of a batch and of the operations that were split off from it (its stragglers).
+
+        After the reply, keep only the state that is needed for late responses.
+        """
         is_over = True
         for straggler in batch.stragglers.values():
             self._check_quorum(straggler, now, out)
@@ -290,10 +295,11 @@ class WriteCoordinator:
             self.open.pop(batch.id, None)
 
     def _possibly_newer_nodes(self, batch: WriteBatch) -> int:
-        """Return the mask of the awaited nodes that may hold more versions for a write without a context to replace.
+        """Return the mask of the awaited nodes that may hold versions which the coordinator lacks.
 
-        A node that has just reconnected may have accepted writes during the network partition, and no quorum sees these
-        until anti-entropy has run. For a contested key, any replica may have newer versions.
+        This matters only for a write without a context, which should replace those versions too. A node that has just
+        reconnected may have accepted writes during the network partition, and no quorum sees these writes until
+        anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer versions.
         """
         is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
         possibly_newer = batch.awaited if is_contested else batch.awaited & self._replica.uncompared
@@ -306,7 +312,11 @@ class WriteCoordinator:
             self._quorum_missed(batch, "the deadline passed", now, out)
 
     def _quorum_missed(self, batch: WriteBatch, cause: str, now: float, out: Effects) -> None:
-        """Reply ``degraded`` if a best-effort quorum was missed but one replica is durable, or else ``timeout``."""
+        """Reply after a missed quorum.
+
+        The reply is a ``degraded`` success if the quorum was best-effort and at least one replica has the write on
+        disk. Otherwise it is a ``timeout`` error.
+        """
         if batch.answered and not batch.requirement.demanded:
             self._complete(batch, now, out)
             return
@@ -330,10 +340,10 @@ class WriteCoordinator:
         self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
 
     def _repeat_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        """Repeat the writes without a context for which a replica reported versions that this node did not have.
+        """Repeat each write without a context if a replica reported versions of its key that this node did not have.
 
         The repeated writes move to a new batch. A write whose version has been replaced in the meantime is not
-        repeated, because the newer write receives the same report.
+        repeated, because the replica reports the same versions to the newer write.
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts

@@ -79,7 +79,8 @@ class AntiEntropy:
         self._shared = self._shared_partitions()
         self.trees = MerkleTrees(replica)
         self._filling = Rebuild(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
-        # The peers with which a rebuild needs an exchange that begins under the newest topology.
+        # The peers with which a rebuild must start a new exchange. An exchange that began under an older topology is
+        # not enough.
         self._to_repeat: list[NodeIndex] = []
 
     def renew(self) -> None:
@@ -124,7 +125,8 @@ class AntiEntropy:
             if peer not in self._shared:
                 # The peer was removed from the cluster and will never collect its hints.
                 self._hints.take(peer)
-        # A peer that was under backpressure has also missed writes, although its link stayed up.
+        # Replay hints to reconnected peers, and to all peers when the repair job is due. A peer that was under
+        # backpressure has also missed writes, although its link stayed up.
         for peer in self._shared if is_due else back:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
                 self._metrics.hint_replays_total += len(missed)
@@ -150,8 +152,8 @@ class AntiEntropy:
     def finish_rebuild(self, out: Effects) -> None:
         """Finish the rebuild and serve reads again, once all data has been fetched from the other owners.
 
-        The rebuild does not finish while this node is the source of a move. A partition that it has given away is not
-        rebuilt, and the target node must learn that the source is incomplete.
+        The rebuild does not finish while a partition is moving away from this node. That partition is not rebuilt, so
+        this node must keep reporting to the new owner that its copy is incomplete.
         """
         if self._to_repeat:
             busy = self._background.peers(EXCHANGE)
@@ -274,7 +276,7 @@ class AntiEntropy:
         yield from self.reconcile(keyspace, partition)
 
     def reconcile(self, keyspace: Keyspace, partition: int) -> Step:
-        """Send each replica of a partition the records that the other had when the call began.
+        """Exchange records with the peer until each replica has the records that the other had when the call began.
 
         Each round handles a subset of the buckets. The loop does not wait for the replicas to be equal, because that
         may never happen while the partition is being written.
@@ -334,7 +336,8 @@ class AntiEntropy:
         return name + lacks
 
     def _replay_hints(self, missed: list[bytes]) -> Work:
-        # The peer delays a response until its end of the link is up. An acknowledgement sent earlier would be lost.
+        # First send an empty request, which the peer answers only once its end of the link is up. Until then, its
+        # acknowledgements of the replayed writes would be lost.
         yield PeerRequest(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
         yield from self._send_records(missed)
         return b""
@@ -376,7 +379,11 @@ def _compare(
     missing: list[bytes],
     pairs: Sequence[tuple[bytes, bytes]],
 ) -> None:
-    """Remove matching keys from ``peer_fingerprints``. Add keys that are absent or different there to ``missing``."""
+    """Compare the local records ``pairs`` in ``buckets`` with the peer's fingerprints.
+
+    A key whose record matches is removed from ``peer_fingerprints``. A key whose record is absent or different on the
+    peer is added to ``missing``.
+    """
     for key, record in pairs:
         if bucket_of(key) in buckets:
             if peer_fingerprints.get(key) == fingerprint(key, record):

@@ -30,16 +30,17 @@ IN_PROGRESS = 1
 CANNOT_READ = 2
 """Flag of ANSWER: the responder cannot serve the request, for example because its replica is corrupt."""
 CORRUPT = 4
-"""Flag of ANSWER, with CANNOT_READ: the cause is corruption, and not another epoch or a full disk."""
+"""Flag of ANSWER, with CANNOT_READ: the cause is corruption, and not a different topology or a full disk."""
 NAME_BYTES = 16
 """The length of the ID of a list of changed keys."""
 LACKS = b"\1"
-"""Follows the list ID in the response to CHANGED if the replica is rebuilding or a listed record is corrupt.
+"""A byte that follows the list ID in the response to CHANGED if the responder's replica is incomplete.
 
-Other owners may then have records that this replica lacks.
+The replica is incomplete if it is rebuilding or if a listed record is corrupt. Other owners may then have records that
+it lacks.
 """
 NO_MORE = BUCKET_COUNT
-"""Follows the differing buckets to mark the list as complete. Older releases treat it as an empty bucket."""
+"""A bucket number that ends a complete list of differing buckets. Older releases treat it as an empty bucket."""
 
 _PARTITION_BYTES = 8
 

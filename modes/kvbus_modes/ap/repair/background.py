@@ -46,7 +46,7 @@ class PeerCorrupt(PeerCannotServe):
 
 
 RELAXED_SECONDS, URGENT_SECONDS = 0.02, 0.006
-"""The pause after a time slice, which takes about 1 ms.
+"""The pauses between time slices, for normal and for urgent tasks. A time slice takes about 1 ms.
 
 Tasks use up to 5% of a core, or up to a fifth of a core if replicas are known to differ.
 """
@@ -57,8 +57,8 @@ _KEEPALIVE_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 class _Task:
     """A running task.
 
-    ``heard_at`` is the time of the last request to ``asked`` or of the last keep-alive from it. ``told_at``
-    is the time of this node's last keep-alive.
+    ``asked`` is the peer that received the task's last request. ``heard_at`` is the time of that request, or of that
+    peer's last keep-alive. ``told_at`` is the time at which this node last sent a keep-alive.
     """
 
     __slots__ = ("answers", "asked", "heard_at", "name", "peer", "resume", "told_at", "urgent", "work")
@@ -88,7 +88,7 @@ class BackgroundTasks:
         self._ready: deque[_Task] = deque()
         self._next_turn = 0.0
         self._far_bytes_s = far_bytes_s
-        # The time at which the rate limit lets tasks with remote data centres continue.
+        # The time at which tasks whose peer is in a remote data centre may continue under the rate limit.
         self._far_turn = 0.0
         # A task sets this flag after it has changed local data, so that the step requests a commit.
         self.has_written = False
@@ -100,7 +100,7 @@ class BackgroundTasks:
     def begin(
         self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, answers: int | None = None
     ) -> None:
-        """Start ``work`` as a task with ``peer``. ``answers`` is the ID of the peer's request that it responds to."""
+        """Start ``work`` as a task with ``peer``. If the peer requested the task, ``answers`` is that request's ID."""
         self._ready.append(_Task(name, peer, work, urgent, answers))
         out.wake(self._next_turn)
 
@@ -132,9 +132,9 @@ class BackgroundTasks:
             self._resume(task, now, out)
 
     def proceed(self, now: float, out: Effects) -> None:
-        """Run the ready tasks, if the pause is over, until one of them has used up a time slice.
+        """If the pause is over, run the ready tasks until one of them has used up a time slice.
 
-        A task waits until this node's link to its peer is up, because a response sent earlier would be lost.
+        A task waits until this node's link to the task's peer is up, because a response sent earlier would be lost.
         """
         reachable = self._links.reachable()
         for _ in range(len(self._ready)):
@@ -203,7 +203,8 @@ class BackgroundTasks:
             self.traces.clear()
         if request is None or not request.waits:
             self._ready.append(task)
-            # The short pause applies while any task is urgent, so that other tasks do not lengthen its pauses.
+            # Use the short pause while any task is urgent. Otherwise the long pauses of other tasks would delay the
+            # urgent task.
             is_urgent = any(each.urgent for each in self._ready)
             self._next_turn = now + (URGENT_SECONDS if is_urgent else RELAXED_SECONDS)
         if request is None:

@@ -1,4 +1,6 @@
-"""Confirmation that peers have received all frames sent so far, since an old value can stay in flight for long.
+"""Confirmation that peers have received all frames sent so far.
+
+Tombstone garbage collection needs this, because a frame with an old value can stay in flight for a long time.
 
 Frames arrive in order, so the response to a later request confirms all earlier frames. Frames that were in flight on a
 lost link never arrive.

@@ -2,6 +2,8 @@
 
 Every local record in a partition that this node does not own is a hint. An owner receives the records as soon as it
 reconnects. The records are removed once all owners have them, except for those written in the meantime.
+
+A partition of a keyspace is identified by its ``head``, the prefix of its keys in the storage engine.
 """
 
 from __future__ import annotations
@@ -53,24 +55,25 @@ class HintedHandoff:
         self._background = background
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
-        # The target node of each replica that has moved away. It is reconciled instead of being sent every record.
+        # Maps each replica that has moved away to its new owner. The two replicas are reconciled, so that the new owner
+        # is not sent every record.
         self._targets: dict[bytes, NodeIndex] = {}
         self._topology = context.topology
         self._owners = self._owners_elsewhere()
-        # By partition, the mask of the nodes that have all local records. This node's own bit is set once it has
-        # scanned the partition. After a start, every partition must be scanned.
+        # Maps each partition to the mask of the nodes that have received all its local records. This node's own bit is
+        # set once it has scanned the partition. After a restart, every partition must be scanned.
         self._delivered_to = dict.fromkeys(self._owners, 0)
         # Whether another pass is needed, because something has happened since the current pass began.
         self._is_due = False
         self._now = 0.0
         # The number of times that a failed log append has rolled back changes.
         self._rollbacks = 0
-        # For each partition that is written while an owner is unreachable, the time of the next full resend and the
-        # backoff before it.
+        # If one owner is unreachable, a partition that keeps being written is resent in full to the other owners. This
+        # maps each such partition to the time of the next resend and the current backoff.
         self._resend_backoff: dict[bytes, tuple[float, float]] = {}
 
     def renew(self) -> None:
-        """Apply a newer topology. Partitions that this node has gained stay, and those it has lost are handed off."""
+        """Apply a newer topology. Keep the records of partitions that this node now owns, and hand off the others."""
         before, self._owners = self._owners, self._owners_elsewhere()
         for partition, move in self._topology.state.moves.items():
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
@@ -84,7 +87,7 @@ class HintedHandoff:
         }
 
     def _owners_elsewhere(self) -> dict[bytes, tuple[NodeIndex, ...]]:
-        """Return the owners to hand off to, by partition. Partitions that this node owns or will own are left out."""
+        """Map each partition to its owners, leaving out the partitions that this node owns or will own."""
         state = self._topology.state
         found: dict[bytes, tuple[NodeIndex, ...]] = {}
         for partition, owners in enumerate(state.owners):
@@ -129,7 +132,7 @@ class HintedHandoff:
         try:
             yield from self._hand_over(head)
         except PeerCorrupt:
-            # A corrupt target cannot be compared with, so all owners are sent the records instead.
+            # The new owner's replica is corrupt and cannot be compared, so send the records to all owners instead.
             self._targets.pop(head, None)
         except CorruptionError:
             if head in self._owners:
@@ -200,12 +203,13 @@ class HintedHandoff:
             self._replica.changes.watched.pop(head, None)
         self._targets.pop(head, None)
         if not fresh and rollbacks == self._rollbacks:
-            # A scan for remaining records would pass over all removed ones in a single time slice.
+            # Mark the partition as finished without scanning it for remaining records. That scan would have to skip all
+            # removed records in a single time slice.
             self._replica.changes.written.discard(head)
             self._delivered_to.pop(head, None)
 
     def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
-        """Send all owners the records at the keys in ``fresh``, and remove them from ``fresh`` and from this node."""
+        """Send all owners the records at the keys in ``fresh``. Then remove those keys from ``fresh`` and this node."""
         while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
             chosen = sorted(fresh)[:_BATCH_KEYS]
             found = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
@@ -222,8 +226,8 @@ class HintedHandoff:
     def _hand_over(self, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
         """Send a partition's records to the owners that lack them, and remove the records once all owners have them.
 
-        Reachable owners receive most writes directly. While another owner is unreachable, full resends to them
-        therefore use exponential backoff.
+        While one owner is unreachable, new writes cause the whole partition to be resent to the reachable owners. These
+        resends use exponential backoff, because reachable owners receive most writes directly.
         """
         target = self._targets.get(head)
         if target is not None:

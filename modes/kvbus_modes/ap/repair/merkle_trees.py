@@ -2,6 +2,8 @@
 
 A tree can silently diverge from the data, for example if a table becomes corrupt. Old trees therefore expire and are
 built again.
+
+A partition of a keyspace is identified by its ``head``, the prefix of its keys in the storage engine.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _SLICE_KEYS = 256
 _REBUILD_SLICES = 4
 """The factor by which a time slice grows during a rebuild. The node then serves no reads but still coordinates."""
 _SCAN_WORK = 8
-"""The cost of starting a scan, in records."""
+"""The cost of starting a scan, expressed as the number of records that could be read in that time."""
 _RENEWED_KEYS_A_SECOND = 4000
 """The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
 _MAX_TREES = 1024
@@ -41,7 +43,7 @@ class MerkleTrees:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._changes = replica.changes
-        # By partition, the earliest time (Unix ms) at which a record read so far was deleted or expires.
+        # Maps each partition to the earliest deletion or expiry time (Unix ms) among the records read so far.
         self.earliest_expiry: dict[bytes, float] = {}
         # The number of records read in the current time slice.
         self._read_since = 0
@@ -114,8 +116,9 @@ class MerkleTrees:
     def read_with_expiry(
         self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]
     ) -> Generator[None, bytes, None]:
-        """Scan like :meth:`read` and recompute ``earliest_expiry``, since the earliest records may have been
-        removed.
+        """Scan like :meth:`read`, and recompute the partition's ``earliest_expiry``.
+
+        The old value may belong to a record that has since been removed.
         """
         before, self.earliest_expiry[head] = self.earliest_expiry.get(head, inf), inf
 
@@ -143,7 +146,7 @@ class MerkleTrees:
         records = self._replica.present(list(noted))
         for (key, old), new in zip(noted.items(), records, strict=True):
             head = key[:ENGINE_HEAD_BYTES]
-            # The tree of a corrupt partition has been discarded.
+            # Skip a partition whose tree was discarded because the read above encountered corruption.
             if head in self._changes.followed:
                 self._changes.followed[head].tree.replace(key, old, new)
                 if new is not None:

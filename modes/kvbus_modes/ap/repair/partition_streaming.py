@@ -56,7 +56,8 @@ def send_partition(
     try:
         yield from _send_intact(replica, head, metrics, frame_bytes)
     except CorruptionError:
-        # The transfer restarts, because the peer cannot verify by comparison that it stored the earlier frames.
+        # Send everything readable again, and wait for each acknowledgement. A corrupt replica cannot be compared, so
+        # the peer has no other way to verify that it stored the earlier frames.
         yield from send_readable(replica, head, [None], frame_bytes)
         raise
 

@@ -40,16 +40,18 @@ _COPY, _TAKE_OVER, _DISCARD = "copy", "take over", "discard"
 
 @dataclass(slots=True)
 class _Progress:
-    """The progress of one partition's move. A task is obsolete if its instance has been replaced."""
+    """The progress of one partition's move. A task that holds a replaced ``_Progress`` object is obsolete."""
 
-    # By peer and space, the ID of the peer's list of all keys that the local replica may lack.
+    # Maps (peer, keyspace number) to the ID of the peer's list of changed keys. That list covers every key that the
+    # local replica may lack.
     lists: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
     # The peers that have sent all their readable records since the takeover.
     heard: set[NodeIndex] = field(default_factory=set[NodeIndex])
     corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
     # Whether the local replica must be dropped before the move continues.
     is_corrupt_here: bool = False
-    # The dropped replica may have held writes that the source never had, so the source alone is not enough.
+    # Whether a corrupt local replica was dropped. It may have held writes that the source never had, so the other
+    # owners must be asked too.
     was_corrupt_here: bool = False
 
 
@@ -111,7 +113,7 @@ class Rebalancer:
         return [owner for owner in self._other_owners(partition) if owner not in heard]
 
     def _copy_source(self, partition: int) -> NodeIndex | None:
-        """Return the node to copy from, which is the source, or another owner if the source is corrupt or lost."""
+        """Return the node to copy from. This is the source, or another owner if the source is corrupt or lost."""
         source, corrupt = source_of(self._topology.state, partition), self._progress[partition].corrupt_peers
         if source is not None and source not in corrupt:
             return source
@@ -171,7 +173,8 @@ class Rebalancer:
         if not has_all and self._sources(partition):
             return
         if progress.heard and progress.heard <= progress.corrupt_peers and partition not in self.copied:
-            # No intact replica has been copied, so the local replica would report existing keys as absent.
+            # No intact replica has been copied, so the local replica would report existing keys as absent. Ask all
+            # peers again instead of finishing the takeover.
             progress.heard.clear()
             return
         self._ownership.finish_takeover(partition)
@@ -209,7 +212,10 @@ class Rebalancer:
             self.copied.discard(partition)
 
     def _discard(self) -> Work:
-        """Drop the corrupt replicas. They may hold hints or new writes, so other nodes receive their records first."""
+        """Drop the corrupt local replicas.
+
+        They may hold hints or new writes, so their readable records are sent to other nodes first.
+        """
         for partition in [partition for partition, progress in self._progress.items() if progress.is_corrupt_here]:
             with suppress(ReadOnly, PeerCannotServe):
                 for keyspace in list(self._keyspaces.values()):

@@ -47,9 +47,9 @@ class Rebuild:
         self._exchange = exchange
         # The peers that are currently streaming partitions.
         self._sources: set[NodeIndex] = set()
-        # By partition key prefix, the peer that streams the partition, or None once streaming has finished.
+        # Maps each partition's key prefix to the peer that streams the partition, or to None once streaming is over.
         self._source: dict[bytes, NodeIndex | None] = {}
-        # By partition key prefix, the mask of the peers whose replicas have been compared with the local one.
+        # Maps each partition's key prefix to the mask of the peers whose replicas have been compared with this node's.
         self._compared: dict[bytes, int] = {}
         # The key prefixes of the replicas that have been compared with all other owners under a current topology.
         self._rebuilt: set[bytes] = set()
@@ -69,9 +69,9 @@ class Rebuild:
         self._awaited = None
 
     def comparable_heads(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
-        """Return the key prefixes of the shared partitions for which a comparison with ``peer`` counts.
+        """Return the key prefixes of the shared partitions for which comparing with ``peer`` advances the rebuild.
 
-        A comparison does not count while the peer is a rebalancing target, because the source may hold writes that the
+        A partition that is still moving to the peer is left out, because its previous owner may hold writes that the
         peer lacks.
         """
         moves = self._context.topology.state.moves
@@ -109,7 +109,7 @@ class Rebuild:
         return awaited
 
     def stream_from(self, peer: NodeIndex, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, None]:
-        """Stream the partitions that no other peer is sending from ``peer``, and wait until all streams finish."""
+        """Have ``peer`` stream the partitions that no other peer is sending, and wait until all streams finish."""
         if peer not in self._shared:
             # The peer has left the cluster since this exchange began.
             raise PeerCannotServe

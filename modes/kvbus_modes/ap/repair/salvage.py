@@ -15,7 +15,10 @@ from kvbus_modes.ap.replica.store import Replica
 _BATCH_KEYS = 128
 _PROBES_PER_TURN = 16
 _EXTRA_KEY_BYTES = 32
-"""The search for the end of a corrupt range resolves keys up to this many bytes longer than the last readable key."""
+"""The precision of the search for the end of a corrupt range.
+
+The search distinguishes keys that are up to this many bytes longer than the last readable key.
+"""
 
 
 def send_readable(
@@ -67,9 +70,9 @@ def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[
 def _skip_corruption(replica: Replica, head: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:
     """Return a key after the corrupt range at ``start``, or None if that range reaches the partition's end.
 
-    An engine does not report where a corrupt block ends. So keys are treated as numbers, and an exponential search and
-    a binary search find one at which a scan succeeds. If a probe hits a second corrupt block, the records between the
-    two are skipped as well.
+    An engine does not report where a corrupt block ends. This function therefore treats keys as numbers, and uses an
+    exponential search and then a binary search to find a key at which a scan succeeds. If a probe hits a second corrupt
+    block, the records between the two blocks are skipped as well.
     """
     width = len(start) - len(head) + _EXTRA_KEY_BYTES
     end = 1 << 8 * width

@@ -1,14 +1,18 @@
 """Tombstone garbage collection, which removes deleted and expired records from all nodes together.
 
 A tombstone keeps an old value from being resurrected, so it may be removed only when no old value remains anywhere.
-Once a record has been deleted or expired for the grace period, an owner asks *every* member about it. The owner asks a
-second time after a pause, when all frames that the members had sent by the first round have been delivered. If every
-member has exactly this record or no record in both rounds, all members purge it, unless it has changed since. Source:
-PEER_PROTOCOL.md, "Tombstone garbage collection".
+Once a record has been deleted or expired for the grace period, it is collected in these steps:
 
-The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts it
-too, because the first owner may have lost the record. A node that purges a record slightly earlier than another may
-receive it back from that node. The record is then collected again.
+1. An owner asks *every* member whether it has exactly this record or no record (the first round).
+2. The owner pauses, and waits until all frames that the members had sent by the first round have been delivered.
+3. The owner asks every member again (the second round).
+4. If all members agreed in both rounds, each member purges the record, unless the record has changed since.
+
+The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts a
+collection too, because the first owner may have lost the record. A node that has purged a record may receive it back
+from a node that purges slightly later. The record is then collected again.
+
+Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
 """
 
 from __future__ import annotations
@@ -73,8 +77,8 @@ class TombstoneCollector:
         self._second_round_at = inf
         # The time of the next scan for collectable records in partitions that have no other owner.
         self._next_scan_at = -inf
-        # The time of each member's last query. All frames that this node sent before it must be delivered before that
-        # member's second round.
+        # Maps each member to the time of its last COLLECT request. All frames that this node sent before that time must
+        # be delivered before the member's second round.
         self._asked_at: dict[NodeIndex, float] = {}
         self._deliveries = DeliveryTracker(
             background, next(ks.space for ks in context.keyspaces.values() if ks.mode == "ap")
@@ -136,7 +140,7 @@ class TombstoneCollector:
         fingerprints = frames.read_fingerprints(frame)
         if head.kind == frames.PURGE:
             if head.epoch == self._context.topology.epoch:
-                # Under a different epoch, a member may have joined that was not asked.
+                # If the topology epochs differ, a member may have joined that was not asked, so the PURGE is ignored.
                 self._purge(fingerprints, out)
             return
         records, damage = self._replica.read(list(fingerprints), out)

@@ -15,6 +15,8 @@ Three events trigger a repair. They differ in how they treat another replica who
   asked to overwrite the key.
 
 If too few intact replicas remain, reads therefore report the corruption until the key is overwritten.
+
+A WRITE is the frame in which another node sends records to this replica.
 """
 
 from __future__ import annotations
@@ -49,8 +51,8 @@ _KEYS_AT_ONCE = 64
 Repaired = Callable[[Mapping[bytes, None] | None, float, Effects], None]
 """The callback that is called once when a repair finishes.
 
-If all other replicas responded, it receives the keys that are also corrupt on another replica, or all keys if there is
-no other replica. If a replica did not respond, it receives None.
+Its first argument is None if a replica did not respond. Otherwise that argument holds the keys that are also corrupt on
+another replica. If there is no other replica, it holds all keys.
 """
 
 
@@ -208,7 +210,8 @@ class Repairs:
         lost = mask_of(nodes)
         failed = [repair for repair in self.open.values() if repair.awaited & lost]
         for repair in failed:
-            # A lost link has no outstanding requests, and requests sent on it later must not be cancelled.
+            # Losing a link resets its count of outstanding requests. Stop awaiting these nodes first, or finishing the
+            # repair would cancel requests that are sent on the link later.
             repair.awaited &= ~lost
         for repair in failed:
             self._finish(repair, False, now, out)
@@ -255,7 +258,8 @@ class Repairs:
             self._finish(repair, False, now, out)
             return
         if any(map(self._lease.continues, records)):
-            # Versions of this lease that only the corrupt record held may be lost. Their dots must not be reused.
+            # The corrupt record may have been the only copy of versions that this node issued. End the lease, so that
+            # their identifiers (dots) are not issued again.
             self._lease.end()
         self._metrics.repaired_records_total += len(keys)
         del self.open[repair.id]

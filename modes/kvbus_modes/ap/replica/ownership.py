@@ -1,11 +1,13 @@
 """Epoch fencing, which decides whether this node's response for a partition counts towards R and W.
 
-Ownership changes one replica at a time, and a quorum must never mix the owners of different topologies. A node
-therefore does not count:
+Each version of the topology has a number, its *epoch*, and each request carries the epoch that its coordinator uses.
+Ownership changes one replica at a time, and a quorum must never mix the owners of different topologies. A node's
+response therefore does not count in any of these cases:
 
-- for a request whose topology epoch it does not know yet, or whose epoch is older than ``least``;
-- for a request whose epoch is from before the node gained or lost the partition;
-- for a partition that it is taking over, until it has all data from the previous owner.
+- The node does not know the request's epoch yet.
+- The request's epoch is older than the oldest valid epoch (the topology's ``least``).
+- The request's epoch is from before the node gained or lost the partition.
+- The node is taking the partition over and does not have all data from the previous owner yet.
 
 By the time a request is rejected for a stale epoch, its coordinator has been notified of the newer topology.
 """
@@ -31,7 +33,7 @@ class Ownership:
         self._me = me
         self._topology = topology
         self._owned = self._partitions()
-        # Ownership changes from before this start are unknown, so no older epoch is accepted.
+        # Ownership changes from before the node started are unknown, so no older epoch is accepted.
         self._oldest = topology.epoch
         self._since: dict[int, Epoch] = {}
         self._taken: dict[int, Epoch] = {}

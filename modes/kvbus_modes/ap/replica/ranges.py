@@ -12,7 +12,10 @@ from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, spans
 
 ANSWER_WORK = 1024
-"""The most work that one response may cause its coordinator, in simple records. It also limits the record count."""
+"""The most work that one response may cause its coordinator, in the units of :func:`work_of`.
+
+This is also the most records that a response may hold.
+"""
 _ANSWER_BYTES = 1 << 20
 _CONTEXT_BYTES_A_RECORD = 16
 _SIBLING_WORK = 4
@@ -46,12 +49,12 @@ UNREADABLE_RANGE = Range([], [], False)
 
 
 def partitions_of(start: bytes, end: bytes) -> range:
-    """Return the partitions between two engine keys of one space."""
+    """Return the partitions between two engine keys of one keyspace."""
     return range(partition_of_key(start), partition_of_key(end) + 1)
 
 
 def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int) -> Range:
-    """Read up to ``limit`` local records between two engine keys of one space, within the limits of one response."""
+    """Read up to ``limit`` local records between two engine keys of a keyspace, within the limits of one response."""
     if replica.is_filling:
         return UNREADABLE_RANGE
     keys: list[bytes] = []

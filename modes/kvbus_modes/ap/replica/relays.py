@@ -32,7 +32,8 @@ class Relays:
         # The mask of the nodes whose last acknowledgement said that they can relay. Older releases and nodes with a
         # full disk cannot.
         self._able = 0
-        # By batch and relay, the mask of the owners behind the relay and the keys of the write.
+        # Maps each batch and relay to the keys of the write and the mask of the owners that the relay must pass it to.
+        # These are the owners "behind" the relay.
         self._open: dict[BatchId, dict[NodeIndex, tuple[int, Sequence[bytes]]]] = {}
 
     # ── the coordinator ──
@@ -99,10 +100,10 @@ class Relays:
         kept: Mapping[bytes, bytes],
         out: Effects,
     ) -> int:
-        """Relay a stored WRITE to the other local owners if it requests that. Return the flag for its WRITE_ACK.
+        """If a stored WRITE has the PASS_ON flag, relay it to the other local owners. Return the WRITE_ACK's flag.
 
-        The owners receive this replica's merged records instead of the incoming ones. Otherwise an old value could be
-        relayed after its tombstone.
+        The owners receive this replica's merged records instead of the incoming records. Otherwise an old value could
+        be relayed after its tombstone.
         """
         topology, links = self._topology, self._links
         if topology.members[peer].dc == links.dc or head.epoch != topology.epoch:
@@ -134,8 +135,8 @@ class Relays:
 def _is_met_locally(requirement: Requirement, local_mask: int, responsive: int) -> bool:
     """Return whether the nodes that are in both ``local_mask`` and ``responsive`` satisfy the quorum.
 
-    The result is False for a strict quorum that remote nodes count towards, because it needs them if a local node fails
-    in the meantime.
+    The result is always False for a strict quorum that remote nodes count towards. If a local node fails during the
+    write, that quorum needs acknowledgements from the remote nodes.
     """
     if requirement.demanded and any(mask & ~local_mask for mask, _ in requirement.clauses):
         return False

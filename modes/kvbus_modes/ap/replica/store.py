@@ -125,8 +125,9 @@ class Replica:
         return reason
 
     def read(self, keys: list[bytes], out: Effects) -> tuple[list[bytes | None], str]:
-        """Return the records at ``keys``, with ``UNREADABLE`` for each unreadable one, and the reason if there
-        is any.
+        """Return the records at ``keys``, and the reason why some are unreadable.
+
+        An unreadable record is returned as ``UNREADABLE``. The reason is empty if all records are readable.
         """
         if self.is_filling:
             return [UNREADABLE] * len(keys), REBUILDING
@@ -149,15 +150,15 @@ class Replica:
             except CorruptionError:
                 records.append(None)
                 damaged.append(index)
-                # The Merkle tree cannot be updated, because the record that it includes for this key is unknown.
+                # Discard the partition's Merkle tree. Updating it would require the old record, which cannot be read.
                 self.changes.forget(key[:ENGINE_HEAD_BYTES])
         return records, damaged
 
     def present(self, keys: list[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` that a write would replace, treating corrupt records as absent.
 
-        A version that replaces a corrupt record gets a new epoch, as it does for any absent record. No dot is therefore
-        issued twice.
+        A write to an absent record starts a new version epoch. Replacing a corrupt record therefore never reuses the
+        identifier (dot) of an earlier write.
         """
         try:
             return self._engine.multi_get(keys)
@@ -277,11 +278,13 @@ class Replica:
         Raises:
             ReadOnly: The disk is full. Nothing was removed.
         """
-        # drop_range commits. If that fails, the writers of other queued batches would not learn of it.
+        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
+        # notified, so wait until nothing is queued.
         if self._engine.applied_lsn > self._engine.durable_lsn:
             return False
         self._engine.drop_range(head, after_partition(head))
         self.changes.forget_all()
-        # The dropped records may have held dots of this lease, which must not be issued again.
+        # The dropped records may have held versions that this node issued. End the lease, so that their identifiers
+        # (dots) are not issued again.
         self._lease.end()
         return True

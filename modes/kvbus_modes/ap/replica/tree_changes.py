@@ -1,10 +1,10 @@
 """Tracking of the writes that have not been applied to the Merkle trees yet.
 
-A write only notes the record that it replaces. Hashing is deferred until the next comparison, so a frequently written
-key is hashed once.
+A write only saves the record that it replaces, which is called the *noted* record. Hashing is deferred until the next
+comparison, so a frequently written key is hashed once.
 
-Invariant: For every key below ``reached``, a tree includes the noted record if there is one, and otherwise the stored
-record.
+Invariant: a tree includes one record for each key that its scan has passed (the keys below ``reached``). This is the
+noted record if the key has one, and otherwise the stored record.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ class ChangeTracker:
         # The partitions that have a Merkle tree, oldest first.
         self.followed: dict[bytes, TrackedTree] = {}
         self.watched: dict[bytes, set[bytes]] = {}
-        # For each partition that another node is copying, a unique list ID and the keys written since the list began.
+        # Maps each partition that another node is copying to a unique list ID and the keys written since the list
+        # began.
         self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}
-        # The suspended scans of partitions that have not changed since, each with the key at which it resumes.
+        # Maps a partition to its suspended scan and the key at which it resumes. A write to the partition discards it.
         self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
         self.noted: dict[bytes, bytes | None] = {}
         # An upper bound on the memory that ``noted`` uses, because a key is counted each time that it is written.
@@ -95,7 +96,7 @@ class ChangeTracker:
             self.cursors = {head: cursor for head, cursor in self.cursors.items() if head not in heads}
 
     def drop(self, keys: Iterable[bytes]) -> None:
-        """Discard the noted records of keys that a tree's scan has just reached, because it hashes the stored ones."""
+        """Discard the noted records of keys that a tree's scan has just reached. The scan hashes the stored records."""
         if self.noted:
             deque(map(self.noted.pop, keys, repeat(None)), 0)
 
@@ -122,7 +123,10 @@ class ChangeTracker:
         return partition is not None and key < partition.reached
 
     def _make_room(self) -> None:
-        """Free memory by discarding unneeded noted records, then complete trees and finally trees still being built."""
+        """Free memory in up to three stages, until enough is free.
+
+        First discard the noted records that no tree needs, then the complete trees, and finally the unfinished trees.
+        """
         being_read = {head: each for head, each in self.followed.items() if each.reached < each.end}
         for kept in (self.followed, being_read, {}):
             self.followed = kept

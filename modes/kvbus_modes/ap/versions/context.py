@@ -4,6 +4,10 @@ A context is an *exact* set of dots. It consists of a version vector, which cove
 and of single dots that are not contiguous with the vector. A plain version vector would also cover the dots below a
 single dot. A put with that vector would silently delete siblings that its client never saw.
 
+A dot consists of an *actor* and a counter. An actor is a node (*server*) together with one of its *version epochs*. A
+node begins a new epoch whenever it cannot be sure which counters it has used, so no dot is issued twice. Version epochs
+are unrelated to topology epochs.
+
 Source: RECORD.md, "Context"; Preguiça et al., "Dotted Version Vectors" (2010).
 """
 
@@ -16,10 +20,10 @@ from struct import Struct
 from typing import TypeAlias
 
 Actor: TypeAlias = tuple[int, int]
-"""(server short id u32, epoch u64): one uninterrupted series of events at one server."""
+"""(server short id u32, version epoch u64): one uninterrupted series of writes that one node coordinates."""
 
 Dot: TypeAlias = tuple[Actor, int]
-"""(actor, counter u64): one event. Counters start at 1."""
+"""(actor, counter u64): the identifier of one write. Counters start at 1."""
 
 ENTRY = Struct("<IQQ")
 ENTRY_BYTES = ENTRY.size
@@ -47,9 +51,9 @@ class Context:
     __slots__ = ("events",)
 
     def __init__(self, events: dict[Actor, _Events]) -> None:
-        # {actor: (upto, singles)} holds the dots 1 … upto and the single dots, which ascend from at least upto + 2. No
-        # entry is (0, ()). The caller must uphold this invariant and must not change ``events`` afterwards. Other
-        # modules start from EMPTY or from bytes.
+        # Maps each actor to (upto, singles), which stands for the counters 1 … upto plus the counters in singles. The
+        # singles ascend, and the first is at least upto + 2. No entry is (0, ()). The caller must uphold this invariant
+        # and must not change ``events`` afterwards. Other modules start from EMPTY or from bytes.
         self.events = events
 
     @staticmethod
@@ -96,7 +100,9 @@ class Context:
             yield actor, extra[-1] if extra else upto
 
     def clock(self) -> dict[int, int]:
-        """Return {server: number of its events in the set}, summed over epochs and in ascending order of server.
+        """Map each server to the number of its writes in the set, summed over epochs.
+
+        Servers are in ascending order.
 
         This is the vector clock that the Dynamo paper writes as ``D([Sx, 2], [Sy, 1])``.
         """

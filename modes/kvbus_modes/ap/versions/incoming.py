@@ -2,6 +2,8 @@
 
 The version algebra assumes well-formed records, so every incoming record is validated first. Records with a common
 layout are checked at fixed offsets. All others are decoded and checked against every rule of RECORD.md.
+
+The terms *dot*, *actor* and *context* are defined in :mod:`context`.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ from kvbus_modes.ap.versions.siblings import joined_vector, merge
 from kvbus_modes.ap.versions.version_vectors import counter_at, entry_at
 
 _MAX_SIBLINGS = 4096
-"""Four times the highest sibling cap. This allows for merges of correct replicas and is still quick to parse."""
+"""The most siblings that an incoming record may have, which is four times the highest sibling cap.
+
+This leaves room for merges of correct replicas, and such a record is still quick to parse.
+"""
 
 
 def check(record: bytes) -> None:
@@ -54,7 +59,9 @@ def all_valid(records: Iterable[bytes | None]) -> bool:
 
 
 def accept(record: bytes, present: bytes | None) -> bytes:
-    """Merge ``record`` with the local record ``present``. Return ``record`` itself if it is new or supersedes.
+    """Merge ``record`` with the local record ``present``.
+
+    Return ``record`` itself if there is no local record, or if ``record`` supersedes the local record.
 
     Raises:
         ValueError: ``record`` is not canonical.
@@ -81,6 +88,7 @@ def _follows_all(record: bytes, present: bytes) -> bool:
     context = record[ONE_BYTES : ONE_BYTES + context_bytes]
     if not context or context != joined_vector(present):
         return False
-    # The local record's context is a subset of this context, so it contains the new dot only if this one does.
+    # The incoming record's dot must not be in either record's context. The local context is a subset of the incoming
+    # context, so checking the incoming context is enough.
     seen: bool = counter <= counter_at(context, entry_at(context, record[DOT_BEGIN : DOT_BEGIN + ACTOR_BYTES]))
     return not seen

@@ -2,6 +2,8 @@
 
 The functions work on the encoded bytes and do not decode contexts. They return the same results as the general path in
 :mod:`siblings`, and the unit tests compare the two.
+
+The terms *dot*, *actor* and *context* are defined in :mod:`context`.
 """
 
 from __future__ import annotations
@@ -50,13 +52,17 @@ def supersedes(new: bytes, old: bytes) -> bool:
         return True
     begin = _AFTER_EXPIRY if old_flags == EXPIRING else ONE_BYTES
     if actor == old_actor and counter > old_counter and old_size == _ONE_ENTRY_CONTEXT_BYTES and old[begin + 1]:
-        # A context's only vector entry is below its own sibling's dot, and therefore below the new dot too.
+        # The old context cannot contain the new dot. Its only vector entry is below the old dot, which is below the new
+        # dot.
         return True
     return not covers(old, begin, begin + old_size, actor, counter)
 
 
 def merge_one(one: bytes, others: bytes) -> bytes | None:
-    """Merge a single-sibling record with ``others``. Return None if that has too many siblings or the same dot."""
+    """Merge the single-sibling record ``one`` with the record ``others``.
+
+    Return None if ``others`` has too many siblings, or has a sibling with the same dot as ``one``.
+    """
     count: int = HEAD.unpack_from(others)[1]
     if count > _FEW_SIBLINGS:
         return None

@@ -1,11 +1,15 @@
-"""Fast paths for columns of simple overwrites.
+"""Fast paths for batches of simple overwrites.
 
 A *simple overwrite* has seen all stored versions and comes from the actor that wrote last. Nearly every put of a client
 that reads before it writes is a simple overwrite, and so is the record that its coordinator replicates.
 
-Neither needs decoding. The request's context is the stored context with one entry advanced to the stored dot, which a
-comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`. The unit tests compare
-the fast paths with the general ones. Source: RECORD.md, "Record" and "Context".
+Neither the put nor that record needs decoding. The request's context is the stored context with one entry advanced to
+the stored dot, which a comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`.
+The unit tests compare the fast paths with the general ones.
+
+The terms *dot*, *actor* and *context* are defined in :mod:`context`, and *lease* in :mod:`siblings`.
+
+Source: RECORD.md, "Record" and "Context".
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ _VECTOR_HEADS = {
     _HEAD_BYTES + count * ENTRY_BYTES: VECTOR_OF_ONE[:1] + count.to_bytes(4, "little")
     for count in range(1, _MAX_ACTORS + 1)
 }
-"""The header of a plain version vector, by the length of the context."""
+"""Maps the length of a context to the header that it has if it is a plain version vector."""
 
 _peek = Struct("<3sIQQ8xBI4x5sIQQ").unpack_from
 """Unpacks a single-sibling record's header, server, epoch, counter, flags and context length.
@@ -52,7 +56,7 @@ _actor = Struct("<IQ").unpack
 
 
 MANY = 16
-"""With at least this many records, checking them by column is cheaper than checking them one by one."""
+"""With at least this many records, :func:`all_simple` is cheaper than checking the records one by one."""
 
 _FIXED = [
     (begin + at, bytes((byte,)))
@@ -205,8 +209,9 @@ def _can_replace(record: bytes, present: bytes | None) -> bool:
 
 
 def _advanced_entry_at(current: bytes, flags: int, stored: int, context: bytes) -> int:
-    """Return the offset of ``current``'s dot in ``context``, or -1 if the rest differs from its stored context.
+    """Return the offset of ``current``'s dot in ``context``.
 
+    Return -1 if the dot is not there, or if the rest of ``context`` differs from the context stored in ``current``.
     ``flags`` and ``stored`` are the flags and the context length of ``current``'s sibling.
     """
     size = len(context)

@@ -1,8 +1,9 @@
-"""Protection against reusing the dots of a purged record that later returns from another node.
+"""Protection against reusing the dots (write identifiers) of a purged record that returns from another node.
 
-A node stores each version that it issues before sending it. If an incoming record has dots of the current lease and the
-local record has none, the record must have been purged here. The returning record may lack the latest dots, so the node
-ends the lease.
+Within a *lease* (see :mod:`siblings`), a node derives a key's next dot from its local record. This is safe because the
+node stores each version that it issues before sending it. Suppose that an incoming record has dots of the current lease
+and the local record has none. The record must then have been purged here. The returning copy may lack the latest dots,
+which would be issued again, so the node ends the lease.
 
 Ending the lease on every purge would be equally safe. However, each new lease adds an entry to the context of every key
 that is written afterwards.

@@ -17,6 +17,9 @@ always returns the same result as the general path, and the unit tests compare t
 
 Contexts from requests are untrusted. Records must be well-formed, so callers pass external records through
 ``record.spans`` or ``decode_record`` first.
+
+A *dot* identifies one write, and consists of a server, a version epoch and a counter (see :mod:`context`). A *lease* is
+a period in which a server holds its data without interruption (see :class:`EpochLease`).
 """
 
 from __future__ import annotations
@@ -60,7 +63,10 @@ LOGICAL_BITS = 16
 """The number of low bits of a timestamp that hold a counter. The high bits hold Unix time in milliseconds."""
 
 _SIBLINGS_BYTES = 4 << 20
-"""The limit on the total size of siblings. More may not fit in a reply, and a client must read them to resolve them."""
+"""The limit on the total size of a key's siblings.
+
+Larger siblings may not fit in a reply, and a client that cannot read them cannot resolve them.
+"""
 
 _peek = Struct("<3x12sQ8xBI").unpack_from
 """Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
@@ -78,9 +84,10 @@ class EpochsExhausted(KvbusError):
 
 
 class EpochLease:
-    """A period in which a server holds its data without interruption. Only this lease may continue its epochs.
+    """A period in which a server holds its data without interruption, and the version epochs issued in it.
 
-    ``next_epoch`` … ``last_epoch`` is a block that the node has durably reserved. None of its epochs has been issued.
+    A write may *continue* an epoch, which means taking the epoch's next counter, only during the lease that issued the
+    epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
     """
 
     __slots__ = ("floor", "last_epoch", "next_epoch", "removed", "server")
@@ -304,7 +311,8 @@ def _coordinate_any(
     known = EMPTY if current is None else _joined(current)
     wall_ms = timestamp >> LOGICAL_BITS
     if context is None:
-        # The stored context is not validated. Even if it includes a forged one, this client is not at fault.
+        # The stored context is not validated. It may include dots from a forged context, but this client is not at
+        # fault.
         seen, context = known, known.to_bytes()
     else:
         seen = _request_context(context, lease)
@@ -372,7 +380,8 @@ def _merge_any(a: bytes, b: bytes) -> bytes:
     for record in (a, b):
         for span in spans(record):
             sibling = record[span.begin : span.end]
-            # Two different siblings with one dot violate an invariant, but all replicas still converge on the same one.
+            # Two different siblings should never have the same dot. If they do, keep the greater, so that all replicas
+            # still converge.
             siblings[span.dot] = max(sibling, siblings.get(span.dot, b""))
             contexts[record[span.context_begin : span.value_begin]] = None
     seen = join_all(map(Context.from_bytes, contexts))

@@ -38,7 +38,10 @@ def counter_at(context: bytes, at: int) -> int:
 
 
 def with_next(context: bytes, dot: bytes) -> bytes | None:
-    """Return the vector ``context`` with ``dot`` added, or None unless the dot is its actor's next or first one."""
+    """Return the vector ``context`` with ``dot`` added.
+
+    Return None unless the dot directly follows its actor's entry, or is the first dot of a new actor.
+    """
     if not context or not is_vector(context):
         return None
     at = entry_at(context, dot[:ACTOR_BYTES])
@@ -64,7 +67,7 @@ def newest_epoch(context: bytes, server: bytes) -> int:
 
 
 def own_entry_at(context: bytes, server: bytes, floor: int, next_epoch: int) -> int:
-    """Return the offset of the newest entry of ``server`` if its epoch belongs to this lease, or else -1.
+    """Return the offset of the newest entry of ``server`` if ``floor <= epoch < next_epoch``, or else -1.
 
     ``server`` is the four-byte short id. Entries ascend by server and epoch, so the server's last entry is its newest.
     """
