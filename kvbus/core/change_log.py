@@ -65,8 +65,9 @@ class ChangeLog:
     ) -> tuple[list[bytes], int] | None:
         """Return the first ``most`` matching keys that changed after ``number``, and the number to resume from.
 
-        A key matches if its first ``head_bytes`` bytes are in ``heads`` and are followed by ``prefix``. The keys are
-        returned without their heads. The result is None if the changes after ``number`` are not known.
+        The logged keys are engine keys, which start with a *head* that identifies the keyspace and the partition. A key
+        matches if its first ``head_bytes`` bytes are in ``heads`` and are followed by ``prefix``. The keys are returned
+        without their heads. The result is None if the changes after ``number`` are not known.
         """
         if number < self._known_after or number > self.last:
             return None

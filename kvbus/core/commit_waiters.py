@@ -10,7 +10,10 @@ from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine
 
 Durable = Callable[[bool, float, Effects], None]
-"""A callback that receives whether the batch is durable (False if its append failed), the time and the effects."""
+"""A callback with three arguments: whether the batch is durable, the current time and the step's effects.
+
+The first argument is False if the batch could not be appended to the log.
+"""
 
 
 class CommitWaiters:
@@ -36,7 +39,7 @@ class CommitWaiters:
             self.when_durable(unsynced, act)
 
     def unsynced(self) -> Lsn | None:
-        """Return the LSN of the newest batch that is visible to reads but not yet durable, or None."""
+        """Return the log sequence number of the newest batch that reads can see but that is not durable, or None."""
         applied = self._engine.applied_lsn
         return applied if applied > self._engine.durable_lsn else None
 

@@ -34,7 +34,8 @@ def _digest(engine: Engine, head: bytes) -> str:
     digest = blake2b(digest_size=_DIGEST_BYTES)
     for key, record in engine.scan(head, head + _AFTER_ALL_KEYS):
         if not record:
-            # An interrupted CP delete leaves an empty record on one replica. The key is absent on all of them.
+            # An interrupted CP delete leaves an empty record on one replica. The key counts as absent on all replicas,
+            # so the empty record must not change the digest.
             continue
         digest.update(b"%d %d " % (len(key), len(record)))
         digest.update(key)

@@ -12,8 +12,8 @@ _HEAD = Struct(">IH")
 def engine_key_text(key: bytes, most: int | None = None) -> str:
     """Format an engine key as the hexadecimal keyspace number, the partition and the escaped user key.
 
-    A key that is shorter than its head, such as a separator key, is shown in hexadecimal. Text that is longer than
-    ``most`` characters is truncated to that length and ends in an ellipsis.
+    A key that is too short to hold a keyspace number and a partition, such as a separator key, is shown in hexadecimal.
+    Text that is longer than ``most`` characters is truncated to that length and ends in an ellipsis.
     """
     if len(key) < ENGINE_HEAD_BYTES:
         text = f"0x{key.hex()}"

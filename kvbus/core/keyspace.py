@@ -1,4 +1,8 @@
-"""A keyspace: its name, its consistency mode and its quorum sizes."""
+"""A keyspace: its name, its consistency mode and its quorum sizes.
+
+The storage engine stores each user key under an *engine key*. An engine key starts with a *head*, which consists of the
+keyspace's number and the partition. The user key follows the head.
+"""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ class Links:
     99th percentile of its recent response times.
 
     Args:
-        me: This node's short id.
+        me: This node's short id, which is its index in the topology's list of members.
         count: The number of members, including former ones.
         silent_after: The seconds without a frame after which a peer with an outstanding response is silent.
         hedge_floor: The minimum delay in seconds before a read is hedged.
@@ -111,8 +111,8 @@ class Links:
         self._up = 1 << me
         self._full = 0
         self.lost_total = 0
-        # Why this node rejects all clients, or empty. It is set if peers have rejected the node and none has accepted
-        # it since it started, or if the node has left the cluster.
+        # The reason why this node rejects all clients, or empty while it serves them. The reason is set in two cases:
+        # the node has left the cluster, or peers have rejected the node and no peer has accepted it since it started.
         self.rejected_reason = ""
         self._was_accepted = self._has_left = False
 

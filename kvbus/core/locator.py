@@ -1,4 +1,7 @@
-"""The mapping from a keyspace's user keys to engine keys and replica sets."""
+"""The mapping from a keyspace's user keys to engine keys and replica sets.
+
+An engine key is the user key prefixed with the keyspace's number and the partition.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class Locator:
         return [heads[_hash128(prefix + key) >> shift & last] + key for key in keys]
 
     def locate(self, columns: RequestColumns) -> list[Located]:
-        """Split ``columns`` by replica set, preserving the order of the operations within each part."""
+        """Split the batch ``columns`` by replica set, preserving the order of the operations within each part."""
         prefix, shift, heads = self._prefix, self._shift, self._heads
         # The partition is the top bits of the hash's first 64-bit word, which is the low half of this integer.
         last = len(heads) - 1

@@ -2,6 +2,9 @@
 
 The node routes each tick's operations, scans and frames to their modes, tracks the state of the peer links, and answers
 requests about the node itself. It reads no clock and owns no socket.
+
+A *tick* is the input of one step: the time and everything that has arrived. *Effects* are the actions that the caller
+performs after the step. A *mode* is the plug-in that serves AP or CP keyspaces.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ _STARTUP_WAIT_SECONDS = 2.0
 class Identity:
     """This node's short id, name, cluster name and software version.
 
-    ``node_ids`` returns the data directory ids of this node and of the members that it has connected to, by name.
+    The short id is the node's index in the topology's list of members. ``node_ids`` returns a mapping from node names
+    to data directory ids. It covers this node and the members that this node has connected to.
     """
 
     me: NodeIndex
@@ -125,7 +129,8 @@ class Node:
         self._watches = watches
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
         self._gate = protocols.gate
-        # Why a kind of operation is refused. It is empty unless a connected member runs an older version.
+        # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
+        # version.
         self._unsupported: dict[str, str] = {}
         self._open = mode_table.open_keyspace
         self._serves_digests = serves_digests
@@ -167,7 +172,7 @@ class Node:
             if tick.is_renewed:
                 self._open_keyspaces(out)
             for member in range(count, len(self.topology.members)):
-                # A new member gets the full number of rounds before it is suspected.
+                # A new member gets the full number of gossip rounds before it is suspected.
                 self.gossip.record_link_up(NodeIndex(member))
         tick.fell_silent = self.links.look_ahead(tick.now)
         if tick.jobs or tick.gossip:
@@ -213,7 +218,7 @@ class Node:
             self.modes[name].step(part, out)
 
     def _start_held_operations(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
-        """Start the operations that waited for this step's replies, repeating while new replies release more."""
+        """Start the operations that waited for this step's replies. Repeat as long as new replies release more."""
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
@@ -234,7 +239,7 @@ class Node:
         return held + sum(mode.pending() for mode in self.modes.values())
 
     def is_ready(self) -> bool:
-        """Return whether clients should be sent here, and whether another node can be stopped."""
+        """Return whether this node can serve clients. A rolling restart waits for this before it stops another node."""
         return not self.unready_reasons()
 
     def unready_reasons(self) -> dict[str, str]:
@@ -397,7 +402,10 @@ class Node:
         return {name: groups for name, each in self.keyspaces.items() if self.capabilities[each.mode].uses_raft_groups}
 
     def _schedule_repair(self, partition: object, tick: Tick) -> int:
-        """Schedule anti-entropy for one partition, or for all if it is None, and return a bit mask of its nodes."""
+        """Schedule anti-entropy for ``partition``, and return a bit mask of the nodes involved.
+
+        If ``partition`` is None, anti-entropy is scheduled for all partitions.
+        """
         if partition is None:
             tick.jobs.append(REPAIR_NOW)
             return self.topology.living
@@ -472,7 +480,7 @@ def _reject_columns(columns: RequestColumns, error: ClientError, out: Effects) -
         if not call.refuse(slot, error):
             continue
         if call.is_divided:
-            # Another part of the call may already have been executed.
+            # Another part of the call may already have been executed, so the call must not fail as a whole.
             out.reply(call)
         else:
             out.fail(call, error)

@@ -123,9 +123,12 @@ def in_scope(*scopes: Scope) -> tuple[str, ...]:
 
 
 KIND_OF = {name: OPERATIONS[name].batch_of or name for name in in_scope("key", "batch", "range")}
-"""The kind of each operation that a mode serves. Modes, metrics and per-key ordering see only the kind."""
+"""Maps each operation that a mode serves to its *kind*. For example, ``put`` and ``mput`` have the kind ``put``.
+
+Modes, metrics and per-key ordering see only the kind.
+"""
 KEY_KINDS = frozenset(in_scope("key"))
 WRITES = frozenset(kind for kind in KIND_OF.values() if OPERATIONS[kind].is_write)
 READS = frozenset(KIND_OF.values()) - WRITES
 BATCH_FOR = {spec.batch_of: name for name, spec in OPERATIONS.items() if spec.batch_of}
-"""The kinds that can be batched, each with the name of its batch operation."""
+"""Maps each kind that can be batched to the name of its batch operation."""

@@ -4,9 +4,9 @@ Sets of nodes are bit masks. A requirement is a list of clauses ``(mask, count)`
 least ``count`` nodes in ``mask``. ``w = 2`` is one clause over all replicas, and ``each_quorum`` has one clause per
 data centre.
 
-A quorum that the request specifies is *strict* (``demanded``), so the request is rejected if the quorum cannot be met.
-By default, the keyspace's own quorums are *best-effort* (``target``), so a node that cannot meet them still replies and
-marks the reply as degraded.
+A quorum that the request specifies is *strict* (``demanded`` in the code), so the request is rejected if the quorum
+cannot be met. By default, the keyspace's own quorums are *best-effort* (``target`` in the code), so a node that cannot
+meet them still replies and marks the reply as degraded.
 Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Strict and best-effort quorums".
 """
 
@@ -85,7 +85,10 @@ class Requirement(NamedTuple):
         return sum(count for _, count in self.clauses)
 
     def refusal(self, alive: int) -> ClientError | None:
-        """Return a ``NoQuorum`` error if the bit mask ``alive`` is empty or cannot meet a strict quorum, else None."""
+        """Return a ``NoQuorum`` error if the operation must be rejected, and None otherwise.
+
+        The operation is rejected if the bit mask ``alive`` is empty, or if its nodes cannot meet a strict quorum.
+        """
         if not alive:
             required = self.needed if self.demanded else 1
             return NoQuorum(
@@ -133,9 +136,10 @@ def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clau
 
 
 def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tuple[Clause, ...]:
-    """Return the clauses of a keyspace's R or W, which is a level or a number that is capped at the replica count.
+    """Return the clauses of ``target``, which is a keyspace's R or W.
 
-    If the key has no replica in the coordinator's data centre, a ``local_`` level applies to all replicas instead.
+    ``target`` is a consistency level or a number. A number is capped at the replica count. If the key has no replica in
+    the coordinator's data centre, a ``local_`` level applies to all replicas instead.
     """
     if isinstance(target, int):
         return ((replicas.mask, min(target, len(replicas.nodes))),)
@@ -165,8 +169,8 @@ def requirement(
 ) -> Requirement:
     """Resolve the request's options and the keyspace's default into one requirement.
 
-    A quorum that the request specifies is always strict. As long as no fallback node takes part, every replica that
-    responds is a primary.
+    A quorum that the request specifies is always strict. A *primary* is an owner of the key, as opposed to a fallback
+    node. As long as no fallback node takes part, every replica that responds is a primary.
 
     Args:
         asked: The request's ``r`` or ``w``.

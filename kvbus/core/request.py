@@ -1,8 +1,9 @@
 """Client requests in columnar form, and the calls that collect their results.
 
-A *call* is one client frame, which holds a single operation or a batch. The operations of one tick that share a
-keyspace, kind and options are grouped into :class:`RequestColumns`, even if they belong to different calls.
-``calls[i]`` and ``slots[i]`` identify where the result of operation ``i`` is stored.
+A *call* is one client frame, which holds a single operation or a batch. Operations that arrive in the same step of the
+node and share a keyspace, kind and options are grouped into :class:`RequestColumns`, even if they belong to different
+calls. The *columns* are parallel lists with one item per operation. ``calls[i]`` and ``slots[i]`` identify where the
+result of operation ``i`` is stored.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ DEFAULT_OPTIONS = Options()
 
 
 class Receipt(NamedTuple):
-    """The guarantees behind one reply. Source: PROTOCOL.md, "Receipts".
+    """The consistency guarantees of one reply. Source: PROTOCOL.md, "Receipts".
 
     Only modes with a replicated log set ``term`` and ``log_index``.
     """
@@ -182,7 +183,7 @@ class Call:
         cast("list[list[int | None]]", self.fields["ttls_ms"])[slot] = lives
 
     def note_receipt(self, receipt: Receipt) -> None:
-        """Keep the weakest receipt of this call's parts."""
+        """Record the receipt of one part of this call. The call keeps the receipt with the weakest guarantee."""
         if self.receipt is None or receipt.acks < self.receipt.acks:
             self.receipt = receipt
 

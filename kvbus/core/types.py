@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import NewType
 
 NodeIndex = NewType("NodeIndex", int)
-"""A node's short id. The topology assigns it once and never reuses it. In epoch 1, it is the index by sorted name."""
+"""A node's short id, which is its index in the topology's list of members. An id is never reused.
+
+The initial members are numbered in the order of their sorted names.
+"""
 
 Partition = NewType("Partition", int)
 """A partition's number, 0 … Q-1, in ring order."""

@@ -9,6 +9,8 @@ suspect  this node or one other node suspects it         its heartbeat increases
 down     at least ``DOWN_WITNESSES`` nodes suspect it    the same, or at most one witness remains
 =======  ==============================================  ==============================================
 
+In this module, a *witness* is a node that suspects a member. It is unrelated to a Raft witness.
+
 Time is measured in this node's own gossip rounds, so a node that was paused does not suspect its peers when it resumes.
 The status never affects routing and never removes a member. Routing uses :mod:`kvbus.core.links`.
 """
@@ -24,7 +26,7 @@ SUSPECT_ROUNDS = 6
 DOWN_WITNESSES = 2
 
 Heartbeat = tuple[int, int]
-"""A member's incarnation and a counter that it increments in every round."""
+"""A member's incarnation, which increases at every start, and a counter that increases in every gossip round."""
 UNHEARD: Heartbeat = (0, 0)
 
 
@@ -38,8 +40,9 @@ class Verdict(NamedTuple):
 class FailureDetector:
     """The heartbeats and suspicions that one node knows about.
 
-    A *witness* is a node that suspects a member. Its suspicion refers to one heartbeat, and a node that knows a higher
-    heartbeat ignores it. Suspicions are never relayed, and each report from a witness replaces its previous report.
+    A *witness* is a node that suspects a member. A suspicion refers to one heartbeat of that member. A node that knows
+    a higher heartbeat ignores the suspicion. Suspicions are never relayed, and each report from a witness replaces its
+    previous report.
     """
 
     def __init__(self, me: NodeIndex) -> None:
@@ -48,10 +51,10 @@ class FailureDetector:
         self._latest: dict[NodeIndex, Heartbeat] = {}
         # The local round in which each member's heartbeat last increased.
         self._increased_in_round: dict[NodeIndex, int] = {}
-        # Each member's known heartbeat at the time its link came up. A new link also shows that it is alive.
+        # Each member's known heartbeat at the time its link came up. A new link also shows that the member is alive.
         self._heartbeat_at_link_up: dict[NodeIndex, Heartbeat] = {}
-        # For each witness, its own heartbeat at the time of its report and the last heartbeat that it saw from each
-        # member that it suspects.
+        # Maps each witness to its latest report: the witness's own heartbeat at that time, and the last heartbeat that
+        # the witness saw from each member that it suspects.
         self._suspicions: dict[NodeIndex, tuple[Heartbeat, dict[NodeIndex, Heartbeat]]] = {}
 
     def begin_round(self, own: Heartbeat, linked: int) -> None:
@@ -79,7 +82,11 @@ class FailureDetector:
         return member != self._me and self._round - self._increased_in_round.get(member, 0) >= SUSPECT_ROUNDS
 
     def merge(self, sender: NodeIndex, heartbeats: Sequence[Heartbeat], suspected: int) -> None:
-        """Merge a digest from ``sender``: its heartbeats by short id, and a bit mask of the members it suspects."""
+        """Merge a gossip message from ``sender``.
+
+        ``heartbeats`` has the highest heartbeat that the sender knows for each member, indexed by the member's short
+        id. The last argument is a bit mask of the members that the sender suspects.
+        """
         latest = self._latest
         for index, heartbeat in enumerate(heartbeats):
             member = NodeIndex(index)

@@ -17,7 +17,8 @@ class FeatureGate:
     Args:
         topology: The node's topology, which is updated in place.
         links: The node's links.
-        announced: The features in each peer's latest accepted hello, by name. The handshake updates it in place.
+        announced: Maps each peer's name to the features in its latest accepted hello. The handshake updates this
+            mapping in place.
     """
 
     def __init__(self, topology: Topology, links: Links, announced: Mapping[str, Collection[str]]) -> None:
@@ -26,7 +27,7 @@ class FeatureGate:
         self._announced = announced
 
     def refused_operations(self) -> dict[str, str]:
-        """Return the reason for each kind of operation that a connected member does not support.
+        """Map each kind of operation that a connected member does not support to the reason for rejecting it.
 
         Members that are down do not count. They are sent no requests, and they must not make an operation unavailable.
         """

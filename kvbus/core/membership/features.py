@@ -1,7 +1,8 @@
 """The features that some released version lacks. Source: PEER_PROTOCOL.md, "Features".
 
-An entry in ``FEATURES`` makes a node announce the feature and reject its operations and settings until the other
-members have announced it too. The features of operations come from :mod:`kvbus.core.operations`.
+An entry in ``FEATURES`` makes a node announce the feature to its peers. The node rejects the feature's operations and
+settings until the other members have announced the feature too. The features of operations come from
+:mod:`kvbus.core.operations`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ partitions in that document may be only a part of what the node held. The rebuil
 knows that its document is current and every mode has rebuilt its replicas under that document.
 
 A node that restarts at a new address can connect to its peers before they can connect to it. Each node sends only over
-its own connections, so the node is of no use to a quorum until then.
+its own connections, so the restarted node is of no use to a quorum until its peers have connected back.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 
 _REACH_SECONDS = 60.0
-"""How long a node that one peer has reached waits for the others. Kubernetes caches DNS records for up to 30 s."""
+"""How long a node waits for all peers to connect to it. Afterwards, one connected peer is enough.
+
+Kubernetes caches DNS records for up to 30 s.
+"""
 
 
 class Readiness:
@@ -36,23 +39,25 @@ class Readiness:
         self._topology = topology
         self._links = links
         self._is_copy = is_copy
-        # True until all modes have been rebuilt. The data directory records it, so a rebuild resumes after a crash.
+        # True until all modes have been rebuilt. The data directory stores this flag, so a rebuild resumes after a
+        # crash.
         self.is_rebuilding = is_rebuilding
-        # The peers that have accepted this process, as bits.
+        # A bit mask of the peers that have accepted this process in a handshake.
         self._accepted_by = 0
         # The topology epoch that each peer had when it last accepted this process.
         self._epochs: dict[NodeIndex, int] = {}
-        # The peers that have connected to this process, as bits.
+        # A bit mask of the peers that have connected to this process.
         self._reached_by = 0
         self._reach_deadline = inf
         # Once this is True, a peer that cannot connect is at fault itself, and must not make this node unready.
         self.is_address_confirmed = False
 
     def record_handshakes(self, tick: Tick) -> None:
-        """Record the handshakes of a tick.
+        """Record the handshakes in ``tick``, the input of one step of the node.
 
-        Peers repeat ``is_filling`` on every new link. It is removed from all ticks but the first, because a repeated
-        one would make the modes discard their progress.
+        ``tick.is_filling`` means that a peer has asked this node to rebuild its data. Peers repeat that request on
+        every new link. This method clears the flag if a rebuild is already in progress, because a repeated request
+        would make the modes discard their progress.
         """
         for peer, is_up in tick.links:
             self._accepted_by |= is_up << peer
@@ -68,14 +73,14 @@ class Readiness:
         self.is_address_confirmed = is_reached or not self._others()
 
     def not_reached_by(self) -> int:
-        """Return the peers (bits) that have yet to connect to this node, although its links show that they are up."""
+        """Return a bit mask of the peers that this node can reach but that have not connected back yet."""
         return 0 if self.is_address_confirmed else self._others() & self._links.reachable() & ~self._reached_by
 
     def has_current_topology(self) -> bool:
         """Return whether this node can assume that no newer topology document exists.
 
-        A node with an intact data directory assumes so unless a connected peer has a newer document. Members that are
-        down therefore do not make it unready.
+        A node with an intact data directory assumes that its document is current unless a connected peer has a newer
+        document. Members that are down therefore do not make such a node unready.
         """
         others = self._others()
         ahead = others & mask_of([peer for peer, epoch in self._epochs.items() if epoch > self._topology.epoch])

@@ -7,7 +7,7 @@ from heapq import heappush, heappushpop
 from kvbus.core.types import NodeIndex
 
 _WINDOW_BATCHES = 1024
-"""How many later batches of the same peer may overtake one. On a TCP connection none does."""
+"""The number of later batches from the same peer that may overtake a batch. Over TCP, batches stay in order."""
 
 
 class _Window:
@@ -23,12 +23,14 @@ class _Window:
 class ForwardFilter:
     """Accepts each batch id of a peer at most once, in bounded memory.
 
-    A peer's batch ids ascend. Their lower ``counter_bits`` are a counter, and the upper bits are its incarnation.
+    A peer's batch ids ascend. The lower ``counter_bits`` of an id are a counter. The upper bits are the peer's
+    incarnation, a number that increases at every start.
     """
 
     def __init__(self, counter_bits: int) -> None:
         self._counter_bits = counter_bits
-        # By peer and incarnation. The previous incarnation stays, because its frames may still be in flight.
+        # One window for each peer and incarnation. The window of the previous incarnation is kept, because frames from
+        # that incarnation may still be in flight.
         self._windows: dict[NodeIndex, dict[int, _Window]] = {}
 
     def accept(self, peer: NodeIndex, batch: int) -> bool:

@@ -4,6 +4,8 @@ A held operation starts when the earlier one is answered. A mode therefore never
 waits for a quorum, forwards to another node or looks for a leader. Adjacent operations in a queue start together if
 they have the same kind and, for writes, the same options.
 Source: PROTOCOL.md, "Request ordering".
+
+A *call* is one request frame from a client. It holds a single operation or a batch.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ _EXPIRY_CHECK_SECONDS = 0.01
 _WAIT_SHARE = 0.75
 """An operation that has waited for this fraction of its deadline is rejected, because it would time out."""
 _STEPS_OF_DEADLINE = 16
-"""Waiting time is rounded up to this many steps per deadline, so that operations can still be batched."""
+"""Waiting time is rounded up to one of this many steps per deadline.
+
+Operations can be batched only if their remaining deadlines are equal, and rounding keeps them equal.
+"""
 _RETRY_AFTER_MS = 20
 
 Order = KeyOrder[RequestColumns]
@@ -154,7 +159,8 @@ class HeldOperations:
             "the operation waited too long for an earlier one on the same key; nothing was done, so it can be retried",
             details={"retry_after_ms": _RETRY_AFTER_MS},
         )
-        # Every slot must get the error. The last one completes the call unless it has other operations pending.
+        # Every operation must get the error. The last error completes the call, unless the call has other operations
+        # pending.
         if [call.refuse(slot, error) for slot in part.slots][-1]:
             out.reply(call)
 

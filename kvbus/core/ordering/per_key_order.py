@@ -52,7 +52,10 @@ class KeyOrder(Generic[Item]):
         self._behind.setdefault(key, deque()).append(item)
 
     def finish(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Record that one operation on each of ``keys`` has finished, and return the keys whose next one must start."""
+        """Record that one operation on each of ``keys`` has finished.
+
+        Return the keys whose next waiting operation must now start.
+        """
         in_flight, concurrent, behind = self.open, self._beside, self._behind
         if not concurrent and not behind:
             if len(keys) == len(in_flight):

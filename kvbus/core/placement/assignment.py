@@ -1,8 +1,9 @@
 """The working assignment of replicas to nodes during placement, which is modified along augmenting paths.
 
-Nodes, racks and partitions are numbered within one group (see ``load_bound``). Every state satisfies two rules. A
-partition has at most N distinct nodes. Each rack's replica count lies between its floor and its ceiling, where unfilled
-slots count towards the floors.
+Nodes, racks and partitions are numbered within one *group*, which is a data centre or the whole cluster (see
+``load_bound``). A *slot* is the place for one replica of a partition. Every state satisfies two rules. A partition has
+at most N distinct nodes. Each rack's replica count lies between its floor and its ceiling, where unfilled slots count
+towards the floors.
 
 Paths are searched in the residual graph of the flow *partition → (partition, rack) → node*. The search is therefore
 exact: if it finds no path, no sequence of permitted moves exists.
@@ -77,7 +78,10 @@ class Assignment:
         )
 
     def misplaced(self, partition: int) -> list[int]:
-        """Return the nodes in racks with too many replicas of ``partition``. One of them must be evicted, if any."""
+        """Return the nodes in racks that hold too many replicas of ``partition``.
+
+        If the result is not empty, one of these nodes must give up its replica.
+        """
         counts, floors, ceilings = self._counts[partition], self._rule.floors, self._rule.ceilings
         excess = max(counts[rack] - ceilings[rack] for rack in range(self._rack_count))
         if excess > 0:
@@ -155,7 +159,7 @@ class Assignment:
     def _search(
         self, starts: Sequence[int], limits: Sequence[int], may_release: Rule, may_accept: Rule
     ) -> tuple[int | None, dict[int, int | None]]:
-        """Search breadth-first for a node below its limit. Return it and the parent of every visited vertex."""
+        """Search breadth-first for a node below its limit. Return that node and the parent of every visited vertex."""
         parents: dict[int, int | None] = dict.fromkeys(starts)
         unseen: list[list[int]] = [[] for _ in range(self._rack_count)]
         for node, rack in enumerate(self._racks):

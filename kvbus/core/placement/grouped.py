@@ -2,7 +2,7 @@
 
 A Raft group runs on the owners of the first partition in its range. These first partitions are placed on their own,
 then the partitions halfway between them, and so on. Each of these subsets is balanced as evenly as possible, and so is
-their sum.
+the total load of all subsets.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Load bounds for replica placement: the share, bound and quota of each node, in exact arithmetic.
 
-A *group* is the set of nodes that hold N replicas of each of Q partitions. It is a data centre or the whole cluster.
-Three rules take priority over balance. A node holds at most one replica of a partition. Each partition has N replicas.
-The replicas are spread over the racks as evenly as the rack sizes allow, which means N distinct racks if there are at
-least N.
+A *group* is the set of nodes that hold N replicas of each of Q partitions. A group is a data centre or the whole
+cluster. Three rules take priority over balance. A node holds at most one replica of a partition. Each partition has N
+replicas. The replicas are spread over the racks as evenly as the rack sizes allow (the *rack rule*). With at least N
+racks, they are therefore in N distinct racks.
 
 A vector of loads is feasible if and only if it sums to Q·N, no load exceeds Q, and each rack's loads sum to between
-Q·floor and Q·ceiling of that rack. This holds because the rules form a laminar matroid, whose Q-fold sums decompose
+Q·floor and Q·ceiling of that rack. A rack's floor and ceiling are the fewest and the most replicas of one partition
+that it may hold. The feasibility condition holds because the rules form a laminar matroid, whose Q-fold sums decompose
 into Q bases. Feasibility is therefore known without a search, and the bound below is always achievable.
 
 - The *share* is Q·N divided by weight and capped at Q (water filling).

@@ -1,9 +1,10 @@
 """Balancing of the first positions in the partitions' preference lists, in proportion to each node's load.
 
-The first replica coordinates requests and, in CP keyspaces, is the leader, so first positions are a load of their own.
-With replication factor N, a node that holds ``x`` replicas is first ⌊x/N⌋ or ⌈x/N⌉ times. Giving each replica 1/N of
-its partition is a fractional solution. Because this is a flow problem, an integer solution also exists, and augmenting
-paths find it. N can differ between partitions while a cluster grows to its configured replication factor.
+The first replica coordinates requests and, in CP keyspaces, is the leader, so being first adds load to a node. With
+replication factor N, a node that holds ``x`` replicas is first ⌊x/N⌋ or ⌈x/N⌉ times. Giving each replica 1/N of its
+partition's first position is a fractional solution. Because this is a flow problem, an integer solution also exists,
+and augmenting paths find it. N can differ between partitions while a cluster grows to its configured replication
+factor.
 """
 
 from __future__ import annotations

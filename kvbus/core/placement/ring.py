@@ -3,6 +3,8 @@
 The ring has 2^128 positions, which ``Q`` partitions divide into equal arcs. A key's position is its MurmurHash3_x64_128
 with the first 64-bit word as the high half, so the partition is the top bits of that word.
 Source: PROTOCOL.md, "Routing"; DeCandia et al., "Dynamo", 2007, §4.2 and §6.2 (strategy 3).
+
+Each node is placed on the ring several times, as *virtual nodes*. The position of a virtual node is a *token*.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ RING_BITS = 128
 HASH_BITS = 64
 MAX_PARTITIONS = 65_536
 TOKENS_PER_NODE = 64
-"""The number of virtual nodes of the server with the highest weight. Others have proportionally fewer, at least one."""
+"""The number of virtual nodes that the node with the highest weight has.
+
+Other nodes have proportionally fewer virtual nodes, but at least one.
+"""
 
 
 def key_hash(keyspace: str, key: bytes) -> int:
@@ -60,9 +65,9 @@ def node_tokens(name: str, count: int) -> list[int]:
 
 
 class Ring:
-    """An immutable ring of the virtual nodes of all servers.
+    """An immutable ring of the virtual nodes of all nodes.
 
-    ``weights`` maps each server's name to its positive weight. The order of the mapping does not matter.
+    ``weights`` maps each node's name to its positive weight. The order of the mapping does not matter.
     """
 
     def __init__(self, weights: Mapping[str, float]) -> None:
@@ -78,7 +83,7 @@ class Ring:
         self._names = [name for _, name in placed]
 
     def walk(self, position: int) -> Iterator[str]:
-        """Yield every server once, in the order in which a clockwise walk from ``position`` meets its first token."""
+        """Walk clockwise from ``position``, and yield each node's name when the walk first meets one of its tokens."""
         start = bisect_left(self._positions, position)
         seen: dict[str, None] = {}
         for index in chain(range(start, len(self._names)), range(start)):
@@ -90,7 +95,7 @@ class Ring:
                     return
 
     def distance(self, position: int, name: str) -> int:
-        """Return the clockwise distance from ``position`` to the next token of the server ``name``."""
+        """Return the clockwise distance from ``position`` to the next token of the node ``name``."""
         tokens = self._tokens[name]
         index = bisect_left(tokens, position)
         return tokens[index] - position if index < len(tokens) else tokens[0] + (1 << RING_BITS) - position

@@ -225,7 +225,11 @@ class _GroupPlacement:
         return False
 
     def _fill_beyond_quotas(self, partition: int) -> None:
-        """Exceed a node's quota, preferring one within its tolerance and bound, then the lowest load-to-share ratio."""
+        """Fill a slot of ``partition`` by exceeding a node's quota.
+
+        Prefer a node that stays within its tolerance and its bound, and then the node with the lowest ratio of load to
+        share.
+        """
         plan = self._plan
 
         def cost(node: int) -> tuple[bool, bool, Fraction, int]:
@@ -247,7 +251,7 @@ class _GroupPlacement:
             self._state.holders[partition] = dict.fromkeys(kept + fresh)
 
     def _load_newcomers(self, newcomers: Sequence[int]) -> None:
-        """Give each new node its share from the most overloaded nodes, then bring the others within their bounds."""
+        """Give each new node its share from the most overloaded nodes, then bring the old nodes within their bounds."""
         arrived = dict.fromkeys(newcomers)
         plan = self._plan
         most = [self._partitions] * self._count

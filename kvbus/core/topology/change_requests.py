@@ -1,4 +1,7 @@
-"""The parser that turns admin requests for topology changes into functions from one document to the next."""
+"""The parser that turns admin requests for topology changes into functions from one document to the next.
+
+A *document* is one version of the cluster's topology (see :mod:`kvbus.core.topology.document`).
+"""
 
 from __future__ import annotations
 
@@ -94,7 +97,10 @@ class ChangeRequests:
         return next((mode for mode in modes if self._installed.get(mode, Capabilities()).uses_raft_groups), None)
 
     def restore_modes(self, document: Document) -> Document:
-        """Return the next document if ``document`` has turned a CP keyspace into an AP one, and otherwise itself."""
+        """Return the next document, with mode cp restored, if ``document`` has turned a CP keyspace into an AP one.
+
+        Otherwise return ``document`` unchanged.
+        """
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
 

@@ -1,6 +1,8 @@
 """The permitted changes to a topology document.
 
-Each function returns the next document, or its argument if there is nothing to change.
+A document is one version of the cluster's topology, and its version number is its *epoch*. A replica moves from a
+*source* node to a *target* node. Each function returns the next document, or its argument if there is nothing to
+change.
 
 =========================  ====================================================================================
 ``add_member``             Adds a member that owns nothing yet, or updates the addresses of an existing member.
@@ -13,7 +15,7 @@ Each function returns the next document, or its argument if there is nothing to 
 ``set_keyspace``           Adds a keyspace or changes its settings.
 =========================  ====================================================================================
 
-Operators request the first four changes, which set a new target placement (``goal``). The nodes concerned propose the
+Operators request the first four changes, which set a new intended placement (``goal``). The nodes concerned propose the
 next three when they are ready. An interrupted rebalance therefore waits, and resumes when its nodes are running again.
 """
 
@@ -34,9 +36,11 @@ from kvbus.errors import BadRequest
 def add_member(document: Document, member: Member, voter: str) -> Document:
     """Add a node, or update an existing member's addresses, location and voter name. A member keeps its weight.
 
+    The voter name identifies the Paxos state in the node's data directory.
+
     Raises:
-        BadRequest: The node's data centre is configured to hold no replicas, or its previous data centre needs it to
-            maintain the replication factor.
+        BadRequest: The node's data centre is configured to hold no replicas, or the node's previous data centre needs
+            the node to maintain the replication factor.
     """
     node = document.named(member.name)
     if node is not None:
@@ -111,8 +115,8 @@ def _force_remove_member(document: Document, node: NodeIndex) -> Document:
             # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
             kept = _with_new_goal(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
             after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
-    # A replica that was moving to the removed node is lost like its other replicas. A replica that was moving from it
-    # is rebuilt from the other owners.
+    # If a replica was moving to the removed node, it is lost like that node's other replicas. If a replica was moving
+    # from the removed node, it is rebuilt from the other owners.
     moves = {
         partition: move._replace(source=None) if move.source == node else move
         for partition, move in document.moves.items()
@@ -122,7 +126,7 @@ def _force_remove_member(document: Document, node: NodeIndex) -> Document:
         after = replace(after, moves=moves, least=after.epoch)
     if len(after.goal[0]) == len(document.goal[0]):
         return after
-    # No node is left to take over its replicas, so the replication factor drops.
+    # No node is left to take over the removed member's replicas, so the replication factor drops.
     owners = tuple(_shrink_row(after, row, len(after.goal[0])) for row in document.owners)
     return replace(after, owners=owners, least=after.epoch)
 
@@ -164,7 +168,10 @@ def pending_moves(document: Document) -> list[tuple[int, NodeIndex | None, NodeI
 
 
 def source_of(document: Document, partition: int) -> NodeIndex | None:
-    """Return the source node of a partition's next move, or None if it was force-removed or a replica is added."""
+    """Return the source node of a partition's next move.
+
+    The result is None if the source was force-removed, or if the move adds a replica and so has no source.
+    """
     source = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
     return None if source is None or document.entries[source].is_gone else source
 
@@ -204,9 +211,10 @@ def finish_moves(document: Document, target: NodeIndex, partitions: Iterable[int
 
 
 def advance_moves(document: Document, target: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
-    """Finish the moves of the partitions ``over`` and make ``target`` the owner of those ``ready``, in one epoch.
+    """Finish some moves to the node ``target`` and start others, in a single new document.
 
-    The changes are combined because each new document costs every member several fsyncs.
+    The moves of the partitions in ``over`` are finished, and ``target`` becomes an owner of the partitions in
+    ``ready``. The changes are combined because each new document costs every member several fsyncs.
     """
     after = finish_moves(document, target, over)
     before = after if after is document else replace(after, epoch=document.epoch)
@@ -237,8 +245,8 @@ def set_keyspace(document: Document, keyspace: Keyspace) -> Document:
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:
     """Return ``document``, under the same epoch, with mode cp for every keyspace that has it in ``modes``.
 
-    Earlier versions could decide a document that turned a CP keyspace into an AP one. Its records are still CP
-    records, which the AP mode cannot read.
+    Earlier versions could decide a document that turned a CP keyspace into an AP one. Such a keyspace's records are
+    still CP records, which the AP mode cannot read.
     """
     keyspaces = tuple(
         Keyspace(name=each.name, mode="cp") if each.mode != "cp" and modes.get(each.name) == "cp" else each
@@ -279,7 +287,7 @@ def _reject_witness(member: Member) -> None:
 
 
 def _with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
-    """Return the next document with ``entries`` and the target placement that follows from them."""
+    """Return the next document with ``entries`` and the intended placement that follows from them."""
     return replace(document.next(), entries=entries, goal=_goal(document, entries))
 
 

@@ -46,11 +46,14 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Entry:
-    """A member and its status in the cluster. Its short id is never reused.
+    """A member and its status in the cluster.
+
+    The entry's position in the document is the member's *short id*, which is never reused.
 
     Attributes:
-        voter: The name of the Paxos acceptor state in the member's data directory. A vote under a different name does
-            not count towards a majority. See :meth:`Document.is_decided_by`.
+        voter: The name of the Paxos acceptor state in the member's data directory. A directory that has lost this state
+            gets a new name. A vote under a different name does not count towards a majority. See
+            :meth:`Document.is_decided_by`.
         is_leaving: The member is being decommissioned.
         is_gone: The member has been removed.
     """
@@ -69,8 +72,8 @@ class Document:
         entries: The current and former members. An entry's position is the member's short id.
         founders: The initial members, as they were configured when the cluster was created.
         owners: The current placement.
-        goal: The target placement. A node that is in a partition's row here but not in ``owners`` copies the partition
-            and then takes it over.
+        goal: The intended placement. If ``goal`` lists a node for a partition and ``owners`` does not, that node copies
+            the partition and then becomes an owner.
         least: The oldest valid epoch. No replica counts towards the quorum of a request with an earlier epoch.
     """
 
@@ -89,7 +92,7 @@ class Document:
     raft_groups: int | None = None
     """The number of Raft groups that the partitions share. None means one group per partition."""
     features: tuple[str, ...] = ()
-    """The features that every member must support. None is ever removed, because stored data may depend on it."""
+    """The features that every member must support. Features are never removed, because stored data may need them."""
 
     def living(self) -> list[NodeIndex]:
         """Return the members that have not been removed."""
@@ -103,8 +106,9 @@ class Document:
         """Return the Paxos acceptors for the next document.
 
         The acceptors are the witnesses and the owners of partitions. Other members are excluded, because a new node
-        might never start. If their number is even, the last owner is left out, since it would only enlarge the
-        majority. The first change needs all members, because earlier versions do not support topology documents.
+        might never start. If the number of acceptors is even, the last owner is left out, since that owner would only
+        enlarge the majority. The first change needs all members, because earlier versions do not support topology
+        documents.
         """
         if self.epoch == 1:
             return self.living()
@@ -118,7 +122,10 @@ class Document:
         return voters
 
     def _voters_by_dc(self, owners: list[NodeIndex], replicas: Mapping[str, int]) -> list[NodeIndex]:
-        """Choose acceptors in proportion to each data centre's replicas, not nodes, so a majority survives its loss."""
+        """Choose acceptors in proportion to each data centre's replication factor, and not to its number of nodes.
+
+        A majority of the acceptors then survives the loss of a data centre.
+        """
         sites = {dc: [node for node in owners if self.entries[node].member.dc == dc] for dc in replicas}
         times = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
         chosen = sorted((nodes[: times * replicas[dc]] for dc, nodes in sites.items()), key=len)
@@ -129,13 +136,14 @@ class Document:
     ) -> bool:
         """Return whether the acceptors in ``answers``, each with its ``voter`` name, form a quorum for ``after``.
 
-        A majority of acceptors with their registered voter names is a quorum. Otherwise all acceptors must respond,
-        except for one that ``after`` force-removes or replaces. With three or more acceptors, any two such quorums
-        still intersect.
+        A majority of the acceptors is a quorum if each of them answers with the voter name that this document has
+        registered for it. Otherwise all acceptors must respond, except for one that ``after`` force-removes or
+        replaces. With three or more acceptors, any two such quorums still intersect.
 
-        No voter names are registered before the first change, which may force-remove or replace any minority. That
-        minority may also include acceptors that are ``unable`` to write their vote, because their rejection shows that
-        their version supports topology documents.
+        No voter names are registered before the first change. For that change, any minority may fail to vote, provided
+        that the change force-removes or replaces those acceptors. The minority may also include acceptors that are
+        ``unable`` to write their vote. This is safe because their rejection shows that their version supports topology
+        documents.
         """
         voters = self.voters()
         valid_voters = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]

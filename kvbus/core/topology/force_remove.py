@@ -1,7 +1,8 @@
 """The safety check of a force-removal: the remaining members must have every acknowledged write.
 
-A link does not prove that a member has data: its data directory may be empty or restored. The proposer therefore asks
-the members for a report on their replicas, and checks the reports against the document that the removal changes.
+A link does not prove that a member has data: its data directory may be empty or restored. The node that proposes the
+removal therefore asks the members for a report on their replicas, and checks the reports against the topology document
+that the removal changes.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ _MAX_WAIT_SECONDS = 2.0
 
 
 class Report(NamedTuple):
-    """A member's replicas under ``epoch``: whether its AP replicas are rebuilding, and its Raft replicas by group."""
+    """A member's report on its replicas under the topology of ``epoch``.
+
+    The report says whether the member's AP replicas are being rebuilt, and gives the state of its replica in each Raft
+    group.
+    """
 
     epoch: int
     is_rebuilding: bool
@@ -137,7 +142,10 @@ class ForceRemoval:
 
 
 def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> int:
-    """Return the rebuilding AP owners (bits) that form a write majority together with the removed members."""
+    """Return a bit mask of the AP owners whose rebuild makes the removal unsafe.
+
+    These owners are being rebuilt, and together with the removed members they form a write majority.
+    """
     staying = mask_of(after.living())
     lost = mask_of(document.living()) & ~staying
     rebuilding = staying & mask_of([member for member, report in reports.items() if report.is_rebuilding])
@@ -151,7 +159,10 @@ def _rebuilding_owners(document: Document, after: Document, reports: Mapping[Nod
 def _doubtful_replicas(
     document: Document, after: Document, number: int, reports: Mapping[NodeIndex, Report], reachable: int
 ) -> int:
-    """Return 0 if a Raft group keeps its committed entries, and otherwise the members (bits) that may lack some."""
+    """Return 0 if the Raft group keeps all its committed entries after the removal.
+
+    Otherwise return a bit mask of the members that may lack committed entries.
+    """
     staying = mask_of(after.living())
     lost = mask_of(document.living()) & ~staying
     witnesses = mask_of([node for node in document.living() if document.entries[node].member.witness])
@@ -188,7 +199,7 @@ def _doubtful_replicas(
 
 
 def _current_replicas(states: Mapping[NodeIndex, ReplicaState]) -> int:
-    """Return the replicas (bits) that have every committed entry. ``states`` must overlap every majority."""
+    """Return a bit mask of the replicas that have every committed entry. ``states`` must overlap every majority."""
     newest = max((state.last_term, state.last_index) for state in states.values())
     term = max(state.term for state in states.values())
     current = mask_of([node for node, state in states.items() if (state.last_term, state.last_index) == newest])

@@ -3,10 +3,12 @@
 The node derives its remaining work from the newest document and the data that it holds, so a change resumes after any
 interruption. The node proposes these changes itself:
 
-- It registers the voter name of its acceptor state.
+- It registers its voter name, which identifies the Paxos state in its data directory.
 - It takes ownership of the partitions that it has copied.
 - It finishes the moves for which it has all data.
 - It leaves the cluster when it is being decommissioned and holds no more data.
+
+A document's version number is its *epoch*. A *tick* is the input of one step of the node.
 """
 
 from __future__ import annotations
@@ -187,8 +189,9 @@ class Membership:
     def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
         """Return whether a join only gives a member a new voter name, and cannot be decided without that member.
 
-        The member then starts with the current document and proposes the change itself. It may have decided documents
-        alone before it lost its data directory, so every other member must confirm that it has no newer one.
+        In that case, the joining member starts with the current document and proposes the change itself. The joining
+        member may have decided documents alone before it lost its data directory. Every other member must therefore
+        confirm that it knows of no newer document.
         """
         document, reachable = self._paxos.kept.document, self._links.reachable()
         absent = [node for node in document.living() if not reachable >> node & 1]
@@ -235,7 +238,10 @@ class Membership:
             self._metrics.peer_protocol_errors_total += 1
 
     def _adopt_newest(self, tick: Tick, out: Effects) -> None:
-        """Act on the newest saved document, and announce the newest decided one before any frame that depends on it."""
+        """Apply the newest document that is on disk, and announce the newest decided document.
+
+        The announcement is sent before any frame that depends on that document.
+        """
         if self._paxos.saved.epoch > self._topology.epoch:
             self._adopt(self._paxos.saved, tick, out)
         if self._paxos.kept.document.epoch > self._announced:
@@ -255,7 +261,8 @@ class Membership:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
         document = self._paxos.kept.document
         if document.epoch == 1 and not self._has_joined:
-            # A node that joined under the first document registers itself, as it stores only later documents.
+            # A node that joined under the first document must register its voter name itself, because a node stores
+            # only later documents.
             return
         if now >= self._announce_at:
             self._announce_at = now + _REANNOUNCE_SECONDS

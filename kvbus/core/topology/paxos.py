@@ -1,4 +1,4 @@
-"""Single-decree Paxos for topology documents, with one instance per epoch.
+"""Single-decree Paxos for topology documents, with one instance per epoch (version of the document).
 
 The previous document determines the acceptors (``voters``). There is no leader and there are no heartbeats, so no
 messages are sent while nothing changes. A node that wants a change proposes it. If a different value is chosen, the
@@ -13,8 +13,8 @@ prepare  A quorum has promised to reject lower ballots. The proposer then propos
 accept   A quorum has accepted the value. The document is chosen and is announced to all members.
 =======  =====================================================================================================
 
-A change that seems to be in effect already also goes through the prepare phase, because the proposer's document may be
-out of date.
+A change goes through the prepare phase even if the proposer's document already contains it, because that document may
+be out of date.
 
 A proposer that is preempted by a higher ballot retries after a random backoff. A proposer without a quorum retries
 after one second. An acceptor that cannot write to its disk does not vote, and the round continues without it.
@@ -85,7 +85,8 @@ class Paxos:
 
     ``save`` writes ``kept`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
     document is learned even if it cannot be written, so that the node can still propose and announce changes. ``saved``
-    is the newest document on disk. The rest of the node acts only on that document, since it survives a restart.
+    is the newest document on disk. The rest of the node acts only on ``saved``, because that document survives a
+    restart.
     """
 
     def __init__(self, me: NodeIndex, kept: PaxosState, save: Callable[[PaxosState], bool], rng: Random) -> None:
@@ -220,7 +221,7 @@ class Paxos:
     def _next_proposal(self) -> Document | None:
         """Return the document that the first pending change produces.
 
-        Complete changes that are invalid or in effect.
+        Pending changes that are invalid or already in effect are completed here, without a proposal.
 
         The result is the current document if the acceptors have yet to confirm that the change is in effect.
         """
@@ -241,8 +242,12 @@ class Paxos:
         return None
 
     def _needs_confirmation(self, change: Change) -> bool:
-        """Return whether a client's change may seem to be in effect only because this node missed a newer document."""
-        # The first change needs the vote of every member that can write, so one that has not voted has missed nothing.
+        """Return whether the acceptors must confirm a client's change that seems to be in effect already.
+
+        The change might only seem to be in effect because this node has missed a newer document.
+        """
+        # The first change needs the vote of every member that can write to its disk. A member that has not voted
+        # therefore cannot have missed a document.
         is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
         return change.deadline < inf and change is not self._proposed_for and not is_unchanged
 

@@ -20,7 +20,7 @@ from kvbus.core.types import Epoch, NodeIndex
 
 
 class Topology:
-    """The members, partitions and owners of one epoch, as lookup tables.
+    """The members, partitions and owners of one epoch (version of the topology), as lookup tables.
 
     A node has one instance for its lifetime and updates it in place. Code that keeps a reference must therefore read
     the attributes at each use and not cache them.
@@ -156,7 +156,7 @@ class Topology:
         return ReplicaSet(nodes, mask_of(nodes), {dc: mask_of(inside) for dc, inside in by_dc.items()}, 0, self.epoch)
 
     def names(self, mask: int) -> list[str]:
-        """Return the names of the nodes in a bit mask, by short id."""
+        """Return the names of the nodes in a bit mask, in the order of their short ids."""
         return [member.name for i, member in enumerate(self.members) if mask >> i & 1]
 
     def _is_leaving(self, node: int) -> bool:

@@ -2,6 +2,8 @@
 
 A client repeats its request in a loop. Replies contain only key names, and the client reads those keys from the same
 node. The client therefore always sees the newest state, and late or duplicate notifications are harmless.
+
+Each reply has a *position* in the node's log of recent changes. The client's next request resumes from there.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class Watches:
         self._leaders = leaders
         self._waiting = WaitingWatches()
         self._ids = count()
-        # No change up to this number concerns a waiting watch.
+        # No change up to this sequence number concerns a waiting watch.
         self._checked_up_to: int = 0
         self._leader_check_at = 0.0
         self._idle_at = self.due = inf

@@ -19,17 +19,17 @@ _MAX_WATCHES = 32_768
 _MAX_WATCHES_PER_CLIENT = 8192
 _RETRY_AFTER_MS = 1000
 _SPACE_BYTES = 4
-"""An engine key starts with the keyspace's number, which the partition follows."""
+"""The size of the keyspace's number at the start of an engine key. The partition comes next."""
 
 
 def partition_mask(partitions: Iterable[int]) -> int:
-    """Return distinct partitions as bits."""
+    """Return a bit mask of ``partitions``, which must be distinct."""
     return sum(1 << partition for partition in partitions)
 
 
 @dataclass(frozen=True, slots=True)
 class EngineHeads:
-    """The heads of the engine keys in some partitions of a keyspace, as a container."""
+    """A container of the engine key prefixes (*heads*) of some partitions of a keyspace."""
 
     space: bytes
     partitions: int
@@ -68,10 +68,10 @@ class WaitingWatches:
         self.with_leaders = 0
         self._by_id: dict[int, Watch] = {}
         self._by_client: dict[object, dict[int, Watch]] = {}
-        # By keyspace number and prefix, then by partition mask.
+        # The watches, indexed by keyspace number and prefix, and then by partition mask.
         self._by_prefix: dict[bytes, dict[int, dict[int, Watch]]] = {}
         self._prefix_lengths: Counter[int] = Counter()
-        # A heap of (until, id). It also holds entries of removed watches, up to half of its size.
+        # A heap of (until, id). Up to half of its entries may belong to watches that have been removed.
         self._timeouts: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
