@@ -49,7 +49,7 @@ class Assembly:
     """A node, together with the components that connect it to its sockets.
 
     ``jobs`` holds the engine's maintenance jobs. ``step_jobs`` holds the periodic jobs of the node and its modes, which
-    are delivered in a tick. It maps each job's name to its interval in seconds.
+    the node receives in a tick (the input of one step). ``step_jobs`` maps each job's name to its interval in seconds.
     """
 
     node: Node
@@ -59,14 +59,20 @@ class Assembly:
     step_jobs: Mapping[str, float]
 
     def identity_with_lease(self, identity: NodeIdentity) -> NodeIdentity:
-        """Return ``identity`` with the epoch lease that a clean shutdown saves for the next start."""
+        """Return ``identity`` with the epoch lease that a clean shutdown saves for the next start.
+
+        The lease lets the next start continue this start's AP version numbers. See :mod:`kvbus.node.identity`.
+        """
         floors = [mode.hand_over() for mode in self.node.modes.values()]
         floor = next((floor for floor in floors if floor is not None), None)
         return replace(identity, hold_floor=floor, hold_lsn=self.node.engine.applied_lsn)
 
 
 def layout(config: NodeConfig) -> str:
-    """Describe the settings that fix key placement and short ids. See :class:`kvbus.node.identity.NodeIdentity`."""
+    """Describe the settings that determine key placement and the members' short ids (their indexes).
+
+    See :class:`kvbus.node.identity.NodeIdentity`.
+    """
     members = sorted(config.founders or config.members, key=lambda member: member.name)
     places = " ".join(
         f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
@@ -82,13 +88,13 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
             if next(engine.scan(head, head + AFTER_ALL), None) is not None:
                 return True
         except CorruptionError as error:
-            # A table spans many keyspaces, so its corruption does not show that this one has keys.
+            # A table spans many keyspaces, so a corrupt table does not show that this keyspace has keys.
             logger.warning("a partition of keyspace %s cannot be checked for keys: %s", keyspace.name, error)
     return False
 
 
 def _hold_floor(identity: NodeIdentity, engine: Engine) -> int | None:
-    """Return the lease saved by a clean shutdown, unless the engine has lost data since then."""
+    """Return the epoch lease saved by a clean shutdown, unless the engine has lost data since then."""
     if identity.hold_floor is None or engine.recovered_lsn == identity.hold_lsn:
         return identity.hold_floor
     logger.error(
@@ -191,7 +197,7 @@ def _change_requests(
 def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float]:
     jobs = {GOSSIP_JOB: config.gossip_seconds}
     for mode in modes.values():
-        # A mode that does not inherit from the port may have no such method.
+        # A mode that does not inherit from the ``Mode`` protocol may have no such method.
         jobs |= mode.jobs() if hasattr(mode, "jobs") else {}
     return jobs
 

@@ -1,4 +1,8 @@
-"""The metadata in a data directory: the node's identity (``node.json``) and the topology (``topology.json``)."""
+"""The metadata in a data directory: the node's identity (``node.json``) and the topology (``topology.json``).
+
+:mod:`kvbus.node.identity` explains the *incarnation*, which increases at every start, and the *epoch lease*, which lets
+a node continue its version numbers after a clean shutdown. A *voter id* identifies the node's Paxos state.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +52,9 @@ class DataDirectory:
     ) -> None:
         """Check both files and durably increase the incarnation. :meth:`IdentityFile.start` lists the errors.
 
-        ``join`` contacts the members of a running cluster. It is called if this node has to join the cluster or if its
-        addresses have changed, because the other members would otherwise use the old addresses.
+        ``join`` contacts the members of a running cluster. It is called if this node has to join the cluster. It is
+        also called if the node's addresses have changed, because the other members would otherwise use the old
+        addresses.
         """
         self._log = log
         self._identity_file = IdentityFile(disk, config.data_dir, mint)
@@ -63,7 +68,7 @@ class DataDirectory:
         self.topology = topology_of(self.config, document)
         self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
-            # ``kept`` retains the document as it was agreed, so that the node proposes the correction.
+            # ``kept`` retains the agreed document with the wrong modes, so that the node proposes a corrected document.
             log(
                 "keyspace_mode_restored",
                 {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
@@ -103,7 +108,10 @@ class DataDirectory:
         self._topology_file.save(kept)
 
     def _record_document(self, document: Document) -> None:
-        """Prevent earlier versions from opening the directory, and record new keyspaces' modes before any data."""
+        """Prevent earlier versions of kvbus from opening the directory, and record the modes of new keyspaces.
+
+        A keyspace's mode must be recorded before any of its data is written.
+        """
         modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
         served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
         # A new keyspace may have the name of one that was removed from the configuration file.

@@ -1,6 +1,10 @@
 """``node.json``, which stores the identity of a data directory's node, its incarnation and its known peers.
 
-The file is replaced atomically and durably at every start, so that an incarnation is never used twice. It is also
+The *incarnation* is a number that increases at every start. Each AP write carries a *version epoch*, whose upper bits
+are the incarnation. The *epoch lease* covers the version epochs that the node has issued while holding its data without
+interruption. A node may add further writes only to the epochs of its current lease.
+
+The file is replaced atomically and durably at every start, so that an incarnation is never used twice. The file is also
 replaced at a clean shutdown, which saves the epoch lease for the next start.
 
 Until another member has accepted the node, its incarnation is the number of 15-second intervals since 2025. After that,
@@ -8,10 +12,11 @@ each start adds one. A directory that replaces a lost one therefore starts with 
 reuse version numbers that clients may still hold. This requires that the lost directory was started at most four times
 a minute on average, and that the clock is not behind the time of that directory's start.
 
-A restored copy of a directory has no record of later starts. The disk's stamp identifies it as a copy. It does not
-inherit the lease, and it starts above every incarnation that may have been used. This is possible because no node uses
-an incarnation that is 256 or more ahead of the clock. A start that would do so waits for the next 15-second interval,
-and the first start of a copy always waits.
+A restored copy of a directory has no record of later starts. The node detects the copy by the disk's *stamp*, an
+identifier that changes when a directory is copied. A copy does not inherit the lease, and it starts above every
+incarnation that may have been used. This is possible because no node uses an incarnation that is 256 or more intervals
+ahead of the clock. A start that would exceed this limit waits for the next 15-second interval, and the first start of a
+copy always waits.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ _YEAR_2025_MS = 1_735_689_600_000
 _QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
 _MAX_AHEAD = 256
 _INCARNATION_BITS = 26
-"""The bits of a 64-bit version epoch that remain above the counter of one start."""
+"""The number of upper bits of a 64-bit version epoch that hold the incarnation. The rest count within one start."""
 
 
 def do_not_wait(seconds: float) -> None:
@@ -50,12 +55,13 @@ class NodeIdentity:
     """The contents of ``node.json``.
 
     Attributes:
-        layout: Describes the settings that determine key placement and short ids. Under a different layout, this node's
-            data would not be found, and another server could reuse its version numbers.
+        layout: Describes the settings that determine key placement and the members' short ids (their indexes). Under a
+            different layout, this node's data would not be found, and another node could reuse its version numbers.
         stamp: The disk's stamp (see :mod:`kvbus.ports.disk`) when the file was last saved.
-        hold_floor: The epoch lease. It is set only between a clean shutdown and the next start.
-        hold_lsn: The engine's LSN at that shutdown. The lease is valid only if the engine still ends there, because a
-            node with truncated data would reuse version numbers.
+        hold_floor: The first version epoch of the epoch lease. It is set only between a clean shutdown and the next
+            start.
+        hold_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log still
+            ends at that number, because a node with truncated data would reuse version numbers.
         joined: Whether another member has accepted the node with this directory.
         filling: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
@@ -124,8 +130,8 @@ class IdentityFile:
         includes the lease saved by a clean shutdown, but the lease is removed from the file.
 
         Raises:
-            ConfigError: The directory belongs to another node, cluster or layout. This is also raised if the directory
-                is empty or a copy and the clock is wrong.
+            ConfigError: The directory belongs to another node, cluster or layout. This is also raised if the clock is
+                wrong when an empty or copied directory starts.
             CorruptionError: ``node.json`` cannot be parsed.
         """
         try:

@@ -1,7 +1,7 @@
 """``topology.json``, which stores the newest topology document and the node's Paxos votes on the next one.
 
-If the file is absent, the topology is at epoch 1 and is derived from the configuration. The file is one JSON object and
-is replaced atomically and durably. The documents in it have their own checksums.
+If the file is absent, the topology is at its first version (epoch 1) and is derived from the configuration. The file is
+one JSON object and is replaced atomically and durably. The documents in it have their own checksums.
 
 ``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
 written, so without the reserve a node with a full disk could not even be decommissioned.
@@ -31,7 +31,10 @@ _RESERVED_DOCUMENTS = 4
 
 
 class TopologyFile:
-    """Reads and replaces ``topology.json`` in one data directory. ``mint`` generates a new voter id."""
+    """Reads and replaces ``topology.json`` in one data directory. ``mint`` generates a new voter id.
+
+    A voter id identifies the Paxos state in this file. A directory that has lost its votes gets a new voter id.
+    """
 
     def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
         self._disk = disk
