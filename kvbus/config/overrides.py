@@ -1,8 +1,8 @@
 """Warnings about settings of the configuration file that the stored topology overrides.
 
-A difference alone is not a mistake: ``kvbus weight`` and ``kvbus keyspace set`` change the topology and leave the files
-as they are. A node therefore records the value that its file had before such a change, and warns only if the file has
-been edited to a value that is not in effect.
+A difference between the file and the topology is not necessarily a mistake: ``kvbus weight`` and ``kvbus keyspace set``
+change the topology and leave the files as they are. A node therefore records the value that its file had before such a
+change, and warns only if the file has been edited to a value that is not in effect.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _ADDRESSES = ("client", "peer", "gossip")
 
 
 class _Setting(NamedTuple):
-    """A setting with its value in the file and in effect. ``original`` is assumed where no value is recorded."""
+    """A setting with its value in the file and the value that is in effect.
+
+    If no earlier value of the file was recorded, ``original`` is taken as that earlier value.
+    """
 
     name: str
     in_file: object

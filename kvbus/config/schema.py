@@ -244,7 +244,7 @@ def read_toml(path: Path) -> dict[str, object]:
 
 
 def _overlay(tables: dict[str, object], environ: Mapping[str, str]) -> dict[Location, str]:
-    """Put each ``KVBUS_SECTION__KEY`` into ``tables``; return the variable of each key path that was set."""
+    """Put each ``KVBUS_SECTION__KEY`` variable into ``tables``. Return a mapping from key paths to those variables."""
     variables: dict[Location, str] = {}
     for variable in sorted(environ):
         if not variable.startswith(ENVIRONMENT_PREFIX) or _SEPARATOR not in variable:

@@ -48,7 +48,10 @@ def _unusable_addresses(config: NodeConfig) -> list[str]:
 
 
 def _differ(listens: str, told: str) -> bool:
-    """Return whether traffic to ``told`` needs forwarding to reach ``listens``. Host names are not resolved."""
+    """Return whether traffic to the advertised address ``told`` needs forwarding to reach ``listens``.
+
+    Host names are not resolved.
+    """
     (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, told))
     if port != told_port:
         return True
