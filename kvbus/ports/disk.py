@@ -1,4 +1,4 @@
-"""The Disk port: an engine's file system interface. It is small, so that a fake can simulate crashes."""
+"""The Disk interface: an engine's access to the file system. It is small, so that a fake can simulate crashes."""
 
 from __future__ import annotations
 
@@ -228,8 +228,8 @@ class Disk(Folder, Protocol):
     def remove(self, path: str) -> None:
         """Remove a file.
 
-        An interruption may leave part of the file. A power failure may restore it unless :meth:`sync_folder` was
-        called.
+        An interruption may leave part of the file. A power failure may bring the file back unless :meth:`sync_folder`
+        was called.
 
         Args:
             path: The file. It must have no remaining readers.
@@ -248,7 +248,10 @@ class HeldDisk(Disk, Protocol):
         ...
 
     def restamp(self) -> str:
-        """Change the stamp and return the new one, so that earlier copies are detected however they are restored."""
+        """Change the stamp and return the new one.
+
+        Earlier copies of the directory are then detected, regardless of how they are restored.
+        """
         ...
 
 

@@ -1,4 +1,7 @@
-"""The Engine port: a node's storage engine. Calls are synchronous, and only the group commit waits for the disk."""
+"""The Engine interface: a node's storage engine.
+
+Calls are synchronous, and only the group commit waits for the disk.
+"""
 
 from __future__ import annotations
 
@@ -98,9 +101,9 @@ class Snapshot(Protocol):
 class Engine(Protocol):
     """An ordered map from engine keys to records, with a write-ahead log.
 
-    An engine key is ``space u32 | partition u16 | key``. The integers are big-endian, so that a partition's data sorts
-    together. Records are opaque bytes, which the engine never merges. When the log is replayed, the last entry for a
-    key wins.
+    An engine key is ``space u32 | partition u16 | key``. ``space`` is the keyspace's number. The integers are
+    big-endian, so that a partition's data sorts together. Records are opaque bytes, which the engine never merges. When
+    the log is replayed, the last entry for a key wins.
 
     Each batch has a log sequence number (LSN). Reads see a batch as soon as it is applied. A batch survives a crash
     once ``durable_lsn`` has reached its LSN. With the durability setting ``batch``, this includes a power failure. With
@@ -279,7 +282,7 @@ class Engine(Protocol):
         ...
 
     def when_full(self, act: Callable[[], object]) -> None:
-        """Register a callback for when so much data is in memory that :meth:`flush_due` must be called.
+        """Register a callback that signals that memory is full and that :meth:`flush_due` must be called.
 
         Args:
             act: The callback. It runs during a commit.

@@ -1,4 +1,4 @@
-"""The EngineTools port: read-only inspection of an engine's files while no node has them open."""
+"""The EngineTools interface: read-only inspection of an engine's files while no node has them open."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""The Mode port: the interface between a node and a consistency mode.
+"""The interface between a node and a consistency mode, such as AP or CP.
 
-A mode is a pure state machine. The node passes it the part of each tick that concerns its keyspaces and its peer
-frames, and the mode responds through :class:`~kvbus.core.tick.Effects`. A mode must not acknowledge anything before the
-engine has reported it as persisted.
+A mode is a pure state machine. On each step, the node passes the mode a :class:`~kvbus.core.tick.Tick`, which holds the
+time and the requests and peer frames for that mode. The mode responds through :class:`~kvbus.core.tick.Effects`. A mode
+must not acknowledge anything before the engine has reported it as persisted.
 
 While a client's operation on a key is in flight, the mode receives no other operation from that client on that key.
-There are two exceptions. Gets may overlap with other gets, and writes may arrive together in the same columns, where
-they take effect in column order.
+There are two exceptions. Gets may overlap with other gets. Several writes may arrive in one batch (``RequestColumns``),
+and they take effect in the order of that batch.
 """
 
 from __future__ import annotations
@@ -64,7 +64,11 @@ class ModeContext:
     incarnation: int
     """A number below 2^24 that increases at every start. A new data directory takes it from the wall clock."""
     hold_floor: int | None
-    """In AP mode, the first version epoch of the lease saved at a clean stop. It is None after an unclean stop."""
+    """The value that ``Mode.hand_over`` returned at the last clean stop, or None after an unclean stop.
+
+    In AP mode, every write carries a version epoch. This value is the oldest epoch in which the node may continue to
+    number its writes, because the node has held its data without interruption since then.
+    """
     repair_seconds: float = 10.0
     """The interval of periodic anti-entropy, in which nodes compare their replicas."""
     tombstone_grace_seconds: float = 600.0
@@ -78,14 +82,18 @@ class ModeContext:
     repair_far_bytes_s: int = 0
     """The limit on repair traffic to other data centres, in bytes per second. 0 means unlimited."""
     has_current_topology: Callable[[], bool] = lambda: True
-    """Returns False while a newer topology may exist. A mode must not end a rebuild until it returns True."""
+    """A function that returns False while a newer topology may exist.
+
+    A mode must not end a rebuild until it is True.
+    """
 
 
 class ReplicaState(NamedTuple):
     """The state of a voting Raft replica, as reported before a force-removal.
 
     Attributes:
-        has_data: 0 for a witness, during a snapshot transfer, or if a table is corrupt.
+        has_data: 1 if the replica has a complete, readable copy of the data. It is 0 for a witness, during a snapshot
+            transfer, or if a table is corrupt.
         term: The replica's current term.
         last_term: The term of its last log entry.
         last_index: The index of its last log entry.
@@ -179,7 +187,9 @@ class Mode(Protocol):
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name, for ``stats`` and metrics.
 
-        While ``filling`` or ``learners`` is not 0, the node is not ready and a rebuild of its data directory continues.
+        Two entries of the result affect readiness. ``filling`` is 1 while the mode's replicas are being rebuilt.
+        ``learners`` counts the Raft groups in which this node has lost its voting record or its data. While either
+        entry is nonzero, the node is not ready, and a rebuild of its data directory does not end.
         """
         return {"pending_operations": self.pending()}
 
@@ -202,7 +212,7 @@ class ModePlugin(Protocol):
 
     @property
     def operations(self) -> Mapping[str, frozenset[str]]:
-        """The request kinds that this mode serves, each with the optional request fields that it supports."""
+        """Maps each request kind that this mode serves to the optional request fields that the mode supports for it."""
         ...
 
     def create(self, context: ModeContext) -> Mode:
@@ -219,7 +229,10 @@ class ModePlugin(Protocol):
 
 @runtime_checkable
 class VersionedPlugin(ModePlugin, Protocol):
-    """A mode whose version tokens identify events on servers, which tools can display."""
+    """A mode whose version tokens can be displayed as vector clocks.
+
+    Nodes are identified by their short id, which is their index in the topology's list of members.
+    """
 
     def clock(self, token: bytes) -> dict[int, int]:
         """Summarize a version token as a vector clock.
@@ -228,7 +241,7 @@ class VersionedPlugin(ModePlugin, Protocol):
             token: The version token.
 
         Returns:
-            The number of events that the token covers, by server short id.
+            A mapping from each node's short id to the number of its writes that the token covers.
         """
         ...
 
@@ -239,6 +252,8 @@ class VersionedPlugin(ModePlugin, Protocol):
             token: The version token.
 
         Returns:
-            A tuple (server short id, epoch, first counter, last counter) for each run of events.
+            A tuple (node's short id, version epoch, first counter, last counter) for each range of consecutive writes
+                by one node. A node numbers its writes within a version epoch, which is unrelated to the topology's
+                epoch.
         """
         ...

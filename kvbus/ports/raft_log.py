@@ -1,11 +1,12 @@
-"""The RaftLog port: persistent storage for a node's Raft groups.
+"""The RaftLog interface: persistent storage for a node's Raft groups.
 
-The engine keeps the Raft logs in the same commit log as the data, so one fsync per tick covers both. An implementation
-guarantees the following:
+The engine keeps the Raft logs in the same commit log as the data, so one fsync per step of the node covers both. An
+implementation guarantees the following:
 
-- An append, a vote or an apply is durable once the engine's ``durable_lsn`` has reached the LSN that the call returned.
-- An append permanently replaces the group's entries from its first index on. A truncated suffix does not reappear after
-  a restart.
+- An append, a vote or an apply is durable once the engine's ``durable_lsn`` has reached the log sequence number (LSN)
+  that the call returned.
+- An append permanently replaces the group's entries from the first appended index on. A truncated suffix does not
+  reappear after a restart.
 - A group's term, vote and entries survive the removal of old log segments, however long the group is idle. If there are
   many megabytes of applied entries, a restart may retain only the newest.
 - An entry affects the data only after :meth:`RaftLog.apply` has been called for it.
@@ -34,8 +35,8 @@ class RaftLog(Protocol):
         """Whether recovery dropped a log tail that may have contained acknowledged entries or votes.
 
         A write torn by a power failure cannot be distinguished from later corruption. Until other nodes have rebuilt
-        this member, its responses count only if all members agree. The flag is not preserved across another restart. A
-        tail that contains only zeros is treated as never written.
+        this member, its responses count towards a Raft majority only if all members agree. The flag is not preserved
+        across another restart. A tail that contains only zeros is treated as never written.
         """
         ...
 

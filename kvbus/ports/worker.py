@@ -1,4 +1,4 @@
-"""The Worker port: background jobs that would block a node's event loop.
+"""The Worker interface: background jobs that would block a node's event loop.
 
 A real node runs the jobs in a separate process. A simulated node runs them in virtual time.
 """
