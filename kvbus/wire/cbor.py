@@ -25,7 +25,7 @@ MAX_DEPTH = 16
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 _TYPED_ARRAY_TAG = 64
 NUMBER, BYTES, ARRAY = 0x00, 0x40, 0x80
-"""Major types, as the upper three bits of a head."""
+"""CBOR major types, as the upper three bits of an item's first byte."""
 
 
 class CborError(ValueError):
@@ -104,7 +104,7 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
 def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[bytes]]) -> bytes:
     """Encode ``fields`` (at most 22) plus the field ``name``, whose ``lists`` usually hold one byte string each.
 
-    The encoder takes 0.8 µs for such a list. Reusing a cached head for each string length takes 0.2 µs.
+    The encoder takes 0.8 µs for such a list. Reusing a cached CBOR header for each string length takes 0.2 µs.
     """
     try:
         strings = [only for (only,) in lists]

@@ -1,5 +1,8 @@
 """Parses client requests, checks their limits, and batches them into columns by kind, keyspace and options.
 
+*Columns* are a batch of operations stored as parallel lists (``RequestColumns``). A *tick* is the input of one step of
+the node. A *call* is one request frame together with its results.
+
 Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 """
 
@@ -58,7 +61,7 @@ class Intake:
         self._limits = limits
         self._held = held
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
-        # The columns of the previous request, cached because the next request usually belongs to the same ones.
+        # The columns of the previous request. They are cached because the next request usually joins the same columns.
         self._last: RequestColumns | None = None
         self._unbatched: list[RequestColumns] = []
         self._scans: list[ScanRequest] = []
@@ -294,7 +297,7 @@ class Intake:
 
     def _column(self, kind: str, name: str, options: Options) -> RequestColumns:
         if options.explain:
-            # An explanation describes a whole batch, so this key needs a batch of its own.
+            # The ``explain`` option reports on a whole batch, so this key needs a batch of its own.
             self._unbatched.append(RequestColumns(kind, name, options))
             return self._unbatched[-1]
         columns = self._columns.get((kind, name, options))

@@ -20,7 +20,10 @@ _CHECKSUM = Struct("<I")
 
 
 class DigestCodec:
-    """Encodes and decodes the digests of one cluster, identified by its name and ``agreement`` (see HELLO)."""
+    """Encodes and decodes the gossip digests of one cluster.
+
+    The cluster is identified by its name and by ``agreement``, the hash of its shared settings (see HELLO).
+    """
 
     def __init__(self, cluster: str, agreement: str) -> None:
         self._mark = sha256(f"{cluster} {agreement}".encode()).digest()[:8]

@@ -1,4 +1,8 @@
-"""The peer handshake, which checks a hello before a link is opened. Source: PEER_PROTOCOL.md, "Handshake"."""
+"""The peer handshake, which checks a hello before a link is opened. Source: PEER_PROTOCOL.md, "Handshake".
+
+A *hello* is the first message on a link. It carries the sender's *incarnation*, a number that increases at every start,
+and the id of the sender's data directory.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 INCARNATION_SECONDS = 15
 """A new data directory's first incarnation is the time since the start of 2025, in units of this many seconds."""
 _MAX_FORMER_IDS = 32
-"""Keeps a hello well below its size limit."""
+"""The maximum number of replaced directory ids in a hello. It keeps a hello well below its size limit."""
 
 
 class KnownPeer(NamedTuple):
@@ -39,10 +43,10 @@ class Refusal(NamedTuple):
 class Handshake:
     """Checks peers' hellos against this node's own hello and its stored knowledge of the peers.
 
-    A member whose data directory was emptied or replaced connects with a new id. It is accepted only with a higher
-    incarnation, so that it never reuses a version number. It is then notified that it must rebuild its data. A restored
-    copy of a data directory is out of date if the member has been started since the copy was made. Peers detect this,
-    because they have seen a later incarnation than the copy has recorded.
+    A member whose data directory was emptied or replaced connects with a new id. The member is accepted only with a
+    higher incarnation, so that it never reuses a version number. The member is then notified that it must rebuild its
+    data. A restored copy of a data directory is out of date if the member has been started since the copy was made.
+    Peers detect this, because they have seen a later incarnation than the copy has recorded.
 
     The following attributes are persisted.
 
@@ -73,7 +77,8 @@ class Handshake:
         self.features: dict[str, tuple[str, ...]] = {}
         self.joined = joined
         self.filling = filling
-        # The last incarnation recorded in this directory if it is a copy. It is reset once a peer accepts the node.
+        # If this data directory is a copy, the last incarnation that the copy has recorded. The value is reset once a
+        # peer accepts the node.
         self.copy_of = own.copy_of
         self.former_ids = own.former_ids
         self._was_rebuilt = False
@@ -90,7 +95,7 @@ class Handshake:
         return self._own.epoch if self._topology is None else self._topology.epoch
 
     def topology_changed(self) -> None:
-        """Adapt to a new topology by forgetting members whose name now belongs to a different member."""
+        """Adapt to a new topology by forgetting the peers whose name a different member has taken over."""
         for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
             del self.known[name]
             self._replaced.pop(name, None)
@@ -142,8 +147,9 @@ class Handshake:
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
         is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
         if are_strangers and not is_backup and min(hello.epoch, self._epoch) == 1:
-            # If only one of the two members has a new data directory, the other one still has its known id. After a
-            # membership change, both may have new directories, and one of them may be a copy from before the change.
+            # Neither node has the directory id that the other remembers. Within one cluster, this needs two new data
+            # directories: if only one were new, the other node would still have its known id. Two new directories are
+            # possible after a membership change, and one of them may be a copy from before the change.
             return Refusal(
                 f"{hello.name} belongs to another cluster that is also named {own.cluster!r}; stop one cluster, or "
                 "correct the member addresses"

@@ -33,7 +33,7 @@ HEAD_BYTES = _HEAD.size
 
 
 class Head(NamedTuple):
-    """A data frame's header: the kind, the flags, the keyspace's number, the batch id and the sender's epoch."""
+    """A data frame's header: the kind, flags, keyspace number, batch id and the sender's topology epoch."""
 
     kind: int
     flags: int

@@ -1,6 +1,7 @@
 """Validation of the types and limits of the fields in a client request.
 
-A column is checked as a whole. Its items are checked individually only to produce a precise error.
+A column, which is a list such as the keys of a batch, is checked as a whole. Its items are checked individually only to
+produce a precise error.
 
 Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 """
@@ -132,7 +133,7 @@ def context(found: object) -> bytes | None:
 
 
 def revision(fields: Mapping[str, object]) -> bytes:
-    """Return the revision that a ``cas`` expects, encoded for the columns. 0 means that the key must not exist."""
+    """Return the revision that a ``cas`` expects, encoded as bytes. Revision 0 means that the key must not exist."""
     found = uint(fields, "rev", 0, MAX_REVISION)
     if found is None:
         raise BadRequest("cas needs rev: the one of an earlier reply, or 0 for a key that must not exist")

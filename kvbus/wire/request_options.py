@@ -19,7 +19,7 @@ MAX_TTL_MS = 1 << 46
 _FIELDS = {op: frozenset((*COMMON_FIELDS, *spec.arguments, *spec.options)) for op, spec in OPERATIONS.items()}
 _FIELDS["admin.keyspace"] |= frozenset(gated_settings())
 _PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) for op in KIND_OF}
-"""For each operation, the fields that set no options in any mode."""
+"""Maps each operation to its fields that set no options in any mode."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
