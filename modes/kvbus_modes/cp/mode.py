@@ -38,15 +38,6 @@ from kvbus_modes.cp.requests.pending import Reply, Request
 from kvbus_modes.cp.requests.put_batching import PutBatcher
 from kvbus_modes.cp.requests.scans import Scans
 
-OPERATIONS: Mapping[str, frozenset[str]] = {
-    "get": frozenset({"stale", "receipt"}),
-    "put": frozenset({"ttl_ms", "receipt"}),
-    "delete": frozenset({"receipt"}),
-    "cas": frozenset({"rev", "ttl_ms", "receipt"}),
-    "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
-    "scan": frozenset({"stale"}),
-    "watch": frozenset(),
-}
 _TOKEN = "rev"
 _TIME_JOB = "raft"
 _RAFT_FRAME_KINDS = (frames.RAFT, frames.BEATS, frames.BEAT_ANSWERS)

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import FRAME_KINDS
-from kvbus_modes.cp.mode import OPERATIONS, CpMode
-from kvbus_modes.cp.requests.calls import MODE
+from kvbus_modes.cp.mode import CpMode
+from kvbus_modes.cp.requests.calls import MODE, OPERATIONS
 
 
 class CpPlugin:

@@ -6,7 +6,7 @@ The operations arrive in *columns*: batches of one kind of operation, stored as 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast
 
 from kvbus.core.keyspace import partition_of_key
@@ -21,6 +21,15 @@ from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
 
 MODE = "cp"
+OPERATIONS: Mapping[str, frozenset[str]] = {
+    "get": frozenset({"stale", "receipt"}),
+    "put": frozenset({"ttl_ms", "receipt"}),
+    "delete": frozenset({"receipt"}),
+    "cas": frozenset({"rev", "ttl_ms", "receipt"}),
+    "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
+    "scan": frozenset({"stale"}),
+    "watch": frozenset(),
+}
 _PART_BYTES = 4 << 20
 """The maximum total size of the keys and values in one entry, or in the response to one read."""
 
