@@ -30,11 +30,11 @@ Run = Callable[[Sequence[BatchOperation]], Awaitable[Sequence[Outcome]]]
 class Cluster(Protocol):
     """The cluster information that a watch needs."""
 
-    async def hello(self) -> Fields:
+    def hello(self) -> Awaitable[Fields]:
         """Return a node's name, cluster, version, keyspaces and limits."""
         ...
 
-    async def topology(self) -> Fields:
+    def topology(self) -> Awaitable[Fields]:
         """Return the nodes and the owners of each partition."""
         ...
 
