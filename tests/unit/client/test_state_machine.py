@@ -254,7 +254,7 @@ def test_closing_settles_everything() -> None:
 
 
 def test_operations_beyond_the_client_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.client.machine.state_machine.MAX_OPEN", 2)
+    monkeypatch.setattr("kvbus.client.machine.state_machine.MAX_PENDING_OPERATIONS", 2)
     machine = direct(A)
     operations = [put(b"%d" % number) for number in range(3)]
     sent(machine, *operations)
