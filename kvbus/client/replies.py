@@ -126,6 +126,22 @@ class ScanEntry(NamedTuple):
         """The remaining TTL of each value in ms. An item is None if it has no TTL or ``with_ttl`` was not set."""
         return getattr(self, "lives", None) or [None] * len(self.values)
 
+    @property
+    def ttl_ms(self) -> int | None:
+        """The remaining TTL of ``value`` in ms. It is None without a value, a TTL or the ``with_ttl`` option."""
+        return self.ttls_ms[0] if self.value is not None else None
+
+    @property
+    def value(self) -> bytes | None:
+        """The key's only value, or None if ``with_values`` was not set.
+
+        Raises:
+            Siblings: The key has several values. A scan returns no context, so use ``modify`` to merge them.
+        """
+        if len(self.values) > 1:
+            raise Siblings(self.values, None)
+        return self.values[0] if self.values else None
+
 
 class ExpiringEntry(ScanEntry):
     """A scan entry with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""

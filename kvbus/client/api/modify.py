@@ -13,6 +13,8 @@ from kvbus.errors import BadRequest, ClientError, Conflict, TooManySiblings, Uns
 Merge = Callable[[list[bytes]], Text]
 
 _WITH_TTL = (("with_ttl", True),)
+_QUORUM_OPTIONS = ("w", "pw")
+"""The options that a ``cas`` omits. A CP keyspace always writes to a majority, so one call can serve both modes."""
 _DEADLINE_STEPS = 100
 """The remaining time is rounded to this many steps, because only requests with equal deadlines share a frame."""
 # Tuned by simulation: with 24 writers, deadlines are rarely missed and the nodes reject few writes.
@@ -58,8 +60,8 @@ class Modification:
     Until ``reply`` is set, the caller sleeps for ``pause`` seconds, sends the next request and passes in its outcome.
 
     One client's calls on the same ``place`` (keyspace and key) run one at a time, so only other clients can conflict
-    with them. The deadline covers all waiting but not the time spent in ``merge``. ``random`` returns numbers from 0 to
-    1.
+    with them. The deadline covers all waiting and all failed attempts, including their time in ``merge``. The
+    result of the current ``merge`` is written however long it took. ``random`` returns numbers from 0 to 1.
     """
 
     def __init__(
@@ -80,6 +82,8 @@ class Modification:
         self._waited = 0.0
         self._try_begun: float = 0.0
         self._asked_at = 0.0
+        self._read_at = 0.0
+        self._merge_seconds = 0.0
         self.pause = 0.0
         self.reply: PutReply | None = None
 
@@ -105,12 +109,14 @@ class Modification:
         if found is None:
             reading = self._reading.with_fields(_WITH_TTL if self._keeps_ttl else ())
             return make("get", reading._replace(deadline_ms=left_ms), self._key, None, None)
+        self._merge_seconds = now - self._read_at
         writing = self._writing._replace(deadline_ms=left_ms)
         if self._keeps_ttl and found.values and None not in found.ttls_ms:
             writing = writing.with_fields((("ttl_ms", max(1, *filter(None, found.ttls_ms))),))
         if found.rev is None:
             return make("put", writing, self._key, self._value, found.ctx)
-        return make("cas", writing.with_fields((("rev", found.rev),)), self._key, self._value, None)
+        options = (*(field for field in writing.options if field[0] not in _QUORUM_OPTIONS), ("rev", found.rev))
+        return make("cas", writing._replace(options=options), self._key, self._value, None)
 
     def on_outcome(self, outcome: Outcome, now: float) -> None:
         """Process the outcome of the last request. Exceptions from ``merge`` propagate.
@@ -127,6 +133,7 @@ class Modification:
         elif isinstance(outcome, GetReply):
             if self._waited * 1000 >= self._writing.deadline_ms:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
+            self._read_at = now
             self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._schedule_retry(outcome)
@@ -141,6 +148,7 @@ class Modification:
     def _schedule_retry(self, refusal: ClientError) -> None:
         """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""
         self._tries += 1
+        self._waited += self._merge_seconds
         took = self._waited - self._try_begun
         deadline = self._writing.deadline_ms / 1000
         left = deadline - self._waited
@@ -152,7 +160,7 @@ class Modification:
                 details=refusal.details,
             )
         doublings = min(self._tries - 1, _MOST_DOUBLINGS)
-        longest = min(took * _FIRST_PAUSE * (1 << doublings), left * _PAUSE_SHARE)
+        longest = min(took * _FIRST_PAUSE * (1 << doublings), left * _PAUSE_SHARE, left - took)
         self.pause = self._random() * longest * pow(left / deadline, _BACKOFF_DECAY)
         self._waited += self.pause
         self._try_begun = self._waited

@@ -60,6 +60,8 @@ def test_both_modes_take_the_same_options(rev: int | None) -> None:
     if rev is None:
         assert (write.kind, write.ctx, dict(write.terms.options)) == ("put", b"ctx", asked)
     else:
+        # A CP keyspace rejects quorum options, because it always writes to a majority.
+        del asked["w"]
         assert (write.kind, write.ctx, dict(write.terms.options)) == ("cas", None, {**asked, "rev": 7})
     change.on_outcome(written(rev), 0.002)
     assert change.reply == written(rev)
@@ -123,13 +125,30 @@ def test_all_attempts_share_one_deadline() -> None:
     assert (raised.value.definite, raised.value.details["rev"]) == (True, 8)
 
 
-def test_merge_function_time_does_not_count_towards_the_deadline() -> None:
+def test_result_of_a_slow_merge_function_is_still_written() -> None:
     change = modify()
     change.request(Operation, 0.0)
     change.on_outcome(read([b"a"], 7), 0.001)
     assert change.request(Operation, 60.0).terms.deadline_ms == 5000
     change.on_outcome(written(8), 60.001)
     assert change.reply
+
+
+@pytest.mark.parametrize("merge_seconds", [0.05, 0.3, 0.45, 2.0])
+def test_slow_merge_function_is_not_retried_past_the_deadline(merge_seconds: float) -> None:
+    change, now = modify(deadline_ms=1000), 0.0
+    for _ in range(1000):
+        now += change.pause
+        change.request(Operation, now)
+        change.on_outcome(read([b"a"], 7), now + 0.001)
+        now += 0.001 + merge_seconds
+        change.request(Operation, now)
+        now += 0.001
+        try:
+            change.on_outcome(Conflict("stale"), now)
+        except Conflict:
+            break
+    assert now <= max(1.0, merge_seconds) + 0.003
 
 
 def test_nothing_is_written_once_the_deadline_has_passed() -> None:
@@ -154,10 +173,10 @@ def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
 
 
 def test_unsupported_option_error_mentions_modify() -> None:
-    change = modify(w=3)
+    change = modify(receipt=True)
     after_read(change, 7)
-    with pytest.raises(Unsupported, match="in modify, cas has no w"):
-        change.on_outcome(Unsupported("cas has no w in keyspaces of mode cp; send it without"), 0.0)
+    with pytest.raises(Unsupported, match="in modify, cas has no receipt"):
+        change.on_outcome(Unsupported("cas has no receipt in keyspaces of mode cp; send it without"), 0.0)
 
 
 def test_other_errors_are_not_retried() -> None:
