@@ -6,7 +6,6 @@ STAMP := .venv/.installed
 # The same without the development tools, which are most of it.
 RUNS := .venv/.runs
 PIP := $(BIN)/python -m pip --disable-pip-version-check -qq
-LOCKED := install --no-deps --require-hashes -r requirements.lock
 PYTEST := PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m pytest -q
 # Tests with real processes mostly wait, all others mostly compute: four parts run side by side.
 CLUSTERS_OF_THEIR_OWN := $(addprefix tests/live/test_,compose.py harness.py lab.py orphans.py engine_kills.py ext4_shutdown.py failed_sync.py \
@@ -100,7 +99,7 @@ lint: $(STAMP)
 	@echo "layers"; $(BIN)/lint-imports --no-logo > .venv/layers.txt || { cat .venv/layers.txt; exit 1; }
 
 kubernetes: $(STAMP)
-	@$(PIP) install $$($(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"]["kubernetes"])')
+	@$(BIN)/python .ci/packages.py kubernetes
 
 bench: $(STAMP)
 	@$(BIN)/python -m benchmarks
@@ -115,11 +114,11 @@ bench-storage: $(STAMP)
 dashboards: $(STAMP)
 	@$(BIN)/python -m grafana.dashboards
 
-# The lock holds the runtime, its extras rocks and speed, and the development tools, for every platform and Python at once.
+# The lock holds the runtime, its extras and the development tools, for every platform and Python at once.
 lock: $(STAMP)
 	@$(PIP) install uv
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --no-emit-index-url \
-	  --extra rocks --extra speed --group dev --output-file requirements.lock pyproject.toml
+	  --extra kubernetes --extra rocks --extra speed --group dev --group kubernetes --output-file requirements.lock pyproject.toml
 	@! grep -n -e '://' -e '$(CURDIR)' requirements.lock || { echo "requirements.lock names an address"; exit 1; }
 	@$(MAKE) ahead
 
@@ -140,7 +139,7 @@ wheel-test: $(STAMP)
 	$(PIP) wheel --no-deps --no-build-isolation --wheel-dir "$$place" .; \
 	echo "built $$(basename "$$place"/*.whl)"; \
 	$(BIN)/python -m venv "$$place/venv"; \
-	"$$place/venv/bin/python" -m pip --disable-pip-version-check -qq $(LOCKED); \
+	"$$place/venv/bin/python" .ci/packages.py all; \
 	"$$place/venv/bin/python" -m pip --disable-pip-version-check -qq install --no-deps --no-index "$$place"/*.whl; \
 	mkdir "$$place/run"; cp -R pyproject.toml tests "$$place/run"; \
 	cd "$$place/run"; PATH="$$place/venv/bin:$$PATH" KVBUS_WHEEL=1 python -m pytest -q -o pythonpath= $(OF_THE_WHEEL)

@@ -1,6 +1,7 @@
 """Install the package versions in requirements.lock and show the progress.
 
 ``packages.py run`` installs only the runtime dependencies. ``packages.py all`` also installs the development tools.
+``packages.py kubernetes`` adds the large packages that only the Kubernetes tests need.
 """
 
 from __future__ import annotations
@@ -20,16 +21,17 @@ def locked(text: str) -> dict[str, str]:
     return {re.split("[=; ]", block)[0]: block for block in re.split(r"^(?=\w)", text, flags=re.MULTILINE)[1:]}
 
 
-def needed(lock: dict[str, str], pyproject: str) -> list[str]:
-    """Return the names of the build and runtime dependencies of kvbus, including transitive ones."""
+def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list[str]:
+    """Return the names of the packages for ``run``, ``all`` or ``kubernetes``, including transitive dependencies."""
     project = tomllib.loads(pyproject)
-    asked = [
-        *project["build-system"]["requires"],
-        *project["project"]["dependencies"],
-        *project["project"]["optional-dependencies"]["speed"],
-        "editables",
-    ]
-    found = {re.split(r"[^\w.-]", each)[0] for each in asked}
+    extras, groups = project["project"]["optional-dependencies"], project["dependency-groups"]
+    runtime = [*project["build-system"]["requires"], *project["project"]["dependencies"], *extras["speed"], "editables"]
+    requirements = {
+        "run": runtime,
+        "all": [*runtime, *extras["rocks"], *groups["dev"]],
+        "kubernetes": groups["kubernetes"],
+    }[selection]
+    found = {re.split(r"[^\w.-]", each)[0] for each in requirements}
     parents = {
         name: set(re.findall(r"^    #(?: via|  ) ([\w.-]+)", block, re.MULTILINE)) for name, block in lock.items()
     }
@@ -66,7 +68,5 @@ def install(blocks: list[str]) -> int:
 
 if __name__ == "__main__":
     packages = locked((ROOT / "requirements.lock").read_text(encoding="utf-8"))
-    names = (
-        needed(packages, (ROOT / "pyproject.toml").read_text(encoding="utf-8")) if sys.argv[1] == "run" else packages
-    )
+    names = needed(packages, (ROOT / "pyproject.toml").read_text(encoding="utf-8"), sys.argv[1])
     sys.exit(install([packages[name] for name in names]))
