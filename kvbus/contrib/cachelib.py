@@ -114,7 +114,7 @@ class KvbusCache(BaseCache):
             RequestTimeout: The outcome is unknown.
         """
         data = self.serializer.dumps(value)
-        is_pickle = getattr(type(self.serializer), "loads", None) is BaseSerializer.loads
+        is_pickle = getattr(self.serializer.loads, "__func__", None) is BaseSerializer.loads
         return data is not None and self._values.add(key, data, self._ttl_ms(timeout), is_pickle=is_pickle)
 
     def delete(self, key: str) -> bool:
