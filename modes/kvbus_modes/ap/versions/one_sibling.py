@@ -22,6 +22,7 @@ from kvbus_modes.ap.versions.record import (
     SIBLING,
     SIBLING_BYTES,
     assemble,
+    precedence,
 )
 
 _FEW_SIBLINGS = 8
@@ -39,7 +40,7 @@ def supersedes(new: bytes, old: bytes) -> bool:
     actor, counter, flags, size = _peek(new)
     old_actor, old_counter, old_flags, old_size = _peek(old)
     if counter == old_counter and actor == old_actor:
-        return new >= old
+        return precedence(new[HEAD_BYTES:]) >= precedence(old[HEAD_BYTES:])
     if not size:
         return False
     begin = _AFTER_EXPIRY if flags == EXPIRING else ONE_BYTES

@@ -201,6 +201,9 @@ def _can_replace(record: bytes, present: bytes | None) -> bool:
     context = record[begin:value_begin]
     if present is None:
         return counter > 0 and (not context_bytes or _is_vector_without(context, actor, counter))
+    if len(present) < ONE_BYTES:
+        # The local record has no siblings.
+        return False
     # The new dot cannot be in the local context, whose entry for the same actor is below the local dot.
     head, last_actor, last_counter, flags, stored, _ = _head(present)
     if head != ONE_SIBLING or actor != last_actor or counter <= last_counter:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from math import inf
 from struct import Struct
 from typing import NamedTuple
 
@@ -114,6 +115,20 @@ def assemble(siblings: Sequence[bytes]) -> bytes:
 def latest(record: bytes, found: Sequence[Span]) -> Span:
     """Return the sibling in ``found`` with the latest timestamp. The higher dot wins a tie."""
     return max(found, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
+
+
+def timestamp_and_expiry(data: bytes, begin: int) -> tuple[int, float]:
+    """Return the timestamp and the expiry of the sibling at offset ``begin``. The expiry is infinite if it has none."""
+    timestamp, flags, _, _ = _AFTER_DOT.unpack_from(data, begin + ENTRY_BYTES)
+    return timestamp, EXPIRY.unpack_from(data, begin + SIBLING_BYTES)[0] if flags == EXPIRING else inf
+
+
+def precedence(sibling: bytes) -> tuple[int, float, bytes]:
+    """Return the sort key of encoded siblings that have the same dot. A merge keeps the highest.
+
+    Correct copies differ only in the timestamp and the expiry. The bytes make replicas converge in any other case.
+    """
+    return *timestamp_and_expiry(sibling, 0), sibling
 
 
 def without_values(record: bytes) -> bytes:

@@ -3,7 +3,7 @@
 The following rules apply:
 
 - A sibling is obsolete if and only if some sibling's context contains its dot. ``merge`` takes the union by dot and
-  removes the obsolete siblings.
+  removes the obsolete siblings. A touch leaves different copies of one sibling, and ``precedence`` chooses among them.
 - A dot is issued once, and its context never changes. An epoch is therefore continued only within the lease that issued
   it, because a record read in a later lease may lack dots that were issued and then lost.
 - A write replaces the versions that its context covers. A write without a context replaces all versions that its
@@ -54,6 +54,7 @@ from kvbus_modes.ap.versions.record import (
     assemble,
     encode_one,
     latest,
+    precedence,
     spans,
 )
 from kvbus_modes.ap.versions.version_vectors import counter_at, newest_epoch, own_entry_at, with_next
@@ -380,9 +381,9 @@ def _merge_any(a: bytes, b: bytes) -> bytes:
     for record in (a, b):
         for span in spans(record):
             sibling = record[span.begin : span.end]
-            # Two different siblings should never have the same dot. If they do, keep the greater, so that all replicas
-            # still converge.
-            siblings[span.dot] = max(sibling, siblings.get(span.dot, b""))
+            other = siblings.setdefault(span.dot, sibling)
+            if other != sibling:
+                siblings[span.dot] = max(sibling, other, key=precedence)
             contexts[record[span.context_begin : span.value_begin]] = None
     seen = join_all(map(Context.from_bytes, contexts))
     return assemble([siblings[dot] for dot in sorted(siblings) if not seen.contains(dot)])
