@@ -106,6 +106,7 @@ class ExpiringGet(GetReply):
     """A read reply with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
 
     lives: list[int | None]
+    expires_at_ms: int | None = None
 
 
 class ScanEntry(NamedTuple):
@@ -223,6 +224,11 @@ def _with_ttls(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcom
             told = outcome if isinstance(outcome, RevisedGet) else ExpiringGet(*outcome)
             cast("ExpiringGet", told).lives = cast("list[int | None]", lives)
             found[index] = told
+    if "expires_at_ms" in reply:
+        expiries = _column(reply, "expires_at_ms", len(found)) if packed else [reply["expires_at_ms"]]
+        for outcome, expires_at_ms in zip(found, expiries, strict=True):
+            if isinstance(outcome, ExpiringGet) and type(expires_at_ms) is int:
+                outcome.expires_at_ms = expires_at_ms
     return found
 
 

@@ -132,6 +132,7 @@ class Node:
         # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
         # version.
         self._unsupported: dict[str, str] = {}
+        self._update_gate()
         self._open = mode_table.open_keyspace
         self._serves_digests = serves_digests
         self._frame_modes = mode_table.frame_modes
@@ -150,8 +151,7 @@ class Node:
             self.links.fenced(reason)
         if tick.links or tick.reached_by or tick.is_filling:
             self._readiness.record_handshakes(tick)
-            if self._gate is not None:
-                self._unsupported = self._gate.refused_operations()
+            self._update_gate()
         is_about_members = bool(tick.links or tick.jobs)
         heard: NodeIndex | None = None
         senders = 0
@@ -171,6 +171,7 @@ class Node:
             self._is_closed = self._membership.is_closed
             if tick.is_renewed:
                 self._open_keyspaces(out)
+                self._update_gate()
             for member in range(count, len(self.topology.members)):
                 # A new member gets the full number of gossip rounds before it is suspected.
                 self.gossip.record_link_up(NodeIndex(member))
@@ -190,6 +191,10 @@ class Node:
         out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
         if out.filled:
             self._readiness.is_rebuilding = False
+
+    def _update_gate(self) -> None:
+        if self._gate is not None:
+            self._unsupported = self._gate.refused_operations()
 
     def _is_rebuilt(self) -> bool:
         return self._readiness.has_current_topology() and not self._mode_lacks_data()
@@ -339,10 +344,14 @@ class Node:
         tick.requests, tick.scans = [], []
 
     def _reject_unsupported(self, tick: Tick, out: Effects) -> None:
+        supported: list[RequestColumns] = []
         for columns in tick.requests:
-            if reason := self._unsupported.get(columns.kind):
-                _reject_columns(columns, Unsupported(reason), out)
-        tick.requests = [columns for columns in tick.requests if columns.kind not in self._unsupported]
+            used = (name for name in self._unsupported if name == columns.kind or getattr(columns.options, name, None))
+            if name := next(used, None):
+                _reject_columns(columns, Unsupported(self._unsupported[name]), out)
+            else:
+                supported.append(columns)
+        tick.requests = supported
 
     def _handle_node_request(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         call = request.call

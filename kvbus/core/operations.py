@@ -51,7 +51,9 @@ _WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
 
 OPERATIONS: Mapping[str, OperationSpec] = {
     "get": OperationSpec("key", "read", ("key",), (*_READ, "explain", "with_ttl"), reply="values", overlap="always"),
-    "put": OperationSpec("key", "write", ("key", "value"), (*_WRITE, "ctx", "ttl_ms"), is_write=True, reply="version"),
+    "put": OperationSpec(
+        "key", "write", ("key", "value"), (*_WRITE, "ctx", "ttl_ms", "expires_at_ms"), is_write=True, reply="version"
+    ),
     "delete": OperationSpec(
         "key", "write", ("key",), (*_WRITE, "ctx"), is_write=True, reply="version", overlap="equal_options"
     ),
@@ -60,7 +62,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "key",
         "write",
         ("key", "value", "rev"),
-        (*_WRITE, "ttl_ms"),
+        (*_WRITE, "ttl_ms", "keep_ttl"),
         is_write=True,
         reply="version",
         overlap="equal_options",
@@ -76,12 +78,13 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         feature="incr",
         unsupported_hint="concurrent increments would conflict; use a CP keyspace",
     ),
+    "touch": OperationSpec("key", "write", ("key",), (*_WRITE, "ttl_ms"), is_write=True, feature="touch"),
     "mget": OperationSpec("batch", "read", ("keys",), (*_READ, "with_ttl"), reply="values", batch_of="get"),
     "mput": OperationSpec(
         "batch",
         "write",
         ("keys", "values"),
-        (*_WRITE, "ctxs", "ttl_ms"),
+        (*_WRITE, "ctxs", "ttl_ms", "expires_at_ms"),
         is_write=True,
         reply="version",
         batch_of="put",

@@ -38,6 +38,8 @@ class Options(NamedTuple):
     explain: bool = False
     stale: bool = False
     with_ttl: bool = False
+    expires_at_ms: int | None = None
+    keep_ttl: bool = False
 
 
 DEFAULT_OPTIONS = Options()
@@ -181,6 +183,16 @@ class Call:
         if self.fields is None:
             self.fields = {"ttls_ms": [[] for _ in self.values]}
         cast("list[list[int | None]]", self.fields["ttls_ms"])[slot] = lives
+
+    def note_expiry(self, slot: int, expires_at_ms: int) -> None:
+        """Store the time (Unix ms) at which the last value of one read expires. Call :meth:`note_lives` first."""
+        assert self.fields is not None
+        if not self.packed:
+            self.fields["expires_at_ms"] = expires_at_ms
+            return
+        if "expires_at_ms" not in self.fields:
+            self.fields["expires_at_ms"] = [None] * len(self.values)
+        cast("list[int | None]", self.fields["expires_at_ms"])[slot] = expires_at_ms
 
     def note_receipt(self, receipt: Receipt) -> None:
         """Record the receipt of one part of this call. The call keeps the receipt with the weakest guarantee."""

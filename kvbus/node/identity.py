@@ -229,6 +229,7 @@ class IdentityFile:
 
     def save(self, identity: NodeIdentity) -> None:
         """Replace ``node.json`` durably."""
+        features = {name: list(known.features) for name, known in identity.known.items() if known.features}
         fields = {
             "format": _FORMAT_WITH_TOPOLOGY if identity.has_topology else _FORMAT,
             "cluster": identity.cluster,
@@ -239,7 +240,8 @@ class IdentityFile:
             "incarnation": identity.incarnation,
             "hold_floor": identity.hold_floor,
             "hold_lsn": identity.hold_lsn,
-            "known": {name: list(known) for name, known in identity.known.items()},
+            "known": {name: [known.node_id, known.incarnation] for name, known in identity.known.items()},
+            **({"peer_features": features} if features else {}),
             "joined": identity.joined,
             **({"filling": True} if identity.filling else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
@@ -258,6 +260,7 @@ class IdentityFile:
             if check not in (None, _checksum(fields)):
                 raise ValueError("the check fails")
             known = cast("dict[str, tuple[str, int]]", fields["known"])
+            features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
             floor = fields["hold_floor"]
             return NodeIdentity(
                 cluster=str(fields["cluster"]),
@@ -269,7 +272,8 @@ class IdentityFile:
                 hold_floor=None if floor is None else _unsigned(floor, 64),
                 hold_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
                 known={
-                    name: KnownPeer(str(node_id), _unsigned(number, 64)) for name, (node_id, number) in known.items()
+                    name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
+                    for name, (node_id, number) in known.items()
                 },
                 joined=bool(fields.get("joined", True)),
                 filling=bool(fields.get("filling", False)),

@@ -197,6 +197,13 @@ class Intake:
             columns = self._column_for(call, name, options, [key])
             columns.values.append(by)
             columns.contexts.append(once)
+        elif op == "touch":
+            if options.ttl_ms is None:
+                raise BadRequest("touch needs ttl_ms: the new TTL in milliseconds, counted from now")
+            revision = None if fields.get("rev") is None else request_fields.revision(fields)
+            columns = self._column_for(call, name, options, [key])
+            columns.values.append(None)
+            columns.contexts.append(revision)
         else:
             is_delete = op == "delete" or (op == "cas" and fields.get("value") is None)
             value = None if is_delete else request_fields.value(fields.get("value"), self._limits)

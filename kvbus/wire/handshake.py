@@ -22,10 +22,11 @@ _MAX_FORMER_IDS = 32
 
 
 class KnownPeer(NamedTuple):
-    """The stored state of a peer: the id of its data directory and its highest incarnation."""
+    """The stored state of a peer: the id of its data directory, its highest incarnation and its latest features."""
 
     node_id: str
     incarnation: int
+    features: tuple[str, ...] = ()
 
 
 class Refusal(NamedTuple):
@@ -51,7 +52,7 @@ class Handshake:
     The following attributes are persisted.
 
     Attributes:
-        known: The data directory id and highest incarnation of each peer.
+        known: The data directory id, highest incarnation and latest features of each peer.
         joined: Whether a peer has ever accepted this node with its current data directory.
         filling: Whether this node has been notified that it lost data and has not finished rebuilding.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
@@ -74,7 +75,7 @@ class Handshake:
         self._ids = dict(members)
         self.known = dict(known)
         # The features in each member's latest accepted hello.
-        self.features: dict[str, tuple[str, ...]] = {}
+        self.features = {name: peer.features for name, peer in known.items()}
         self.joined = joined
         self.filling = filling
         # If this data directory is a copy, the last incarnation that the copy has recorded. The value is reset once a
@@ -179,7 +180,7 @@ class Handshake:
                 self._replaced[hello.name] = hello.incarnation
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
-        self.known[hello.name] = KnownPeer(hello.node_id, hello.incarnation)
+        self.known[hello.name] = KnownPeer(hello.node_id, hello.incarnation, hello.features)
         self.features[hello.name] = hello.features
         return None
 

@@ -16,6 +16,7 @@ from kvbus.errors import BadRequest, Unsupported
 from kvbus.wire import request_fields
 
 MAX_TTL_MS = 1 << 46
+_MAX_EXPIRY_MS = 1 << 48
 _FIELDS = {op: frozenset((*COMMON_FIELDS, *spec.arguments, *spec.options)) for op, spec in OPERATIONS.items()}
 _FIELDS["admin.keyspace"] |= frozenset(gated_settings())
 _PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) for op in KIND_OF}
@@ -51,11 +52,15 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
-                raise Unsupported(f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field")
+                raise Unsupported(
+                    f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field", details={"field": name}
+                )
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
     if plain and "with_ttl" not in fields:
         return DEFAULT_OPTIONS
+    if fields.get("expires_at_ms") is not None and fields.get("ttl_ms") is not None:
+        raise BadRequest("ttl_ms and expires_at_ms both set the expiry; send only one of them")
     level = None if fields.get("cl") is None else request_fields.text(fields, "cl")
     return Options(
         r=request_fields.uint(fields, "r", 1, 255),
@@ -69,6 +74,8 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         explain=request_fields.flag(fields, "explain"),
         stale=request_fields.flag(fields, "stale"),
         with_ttl=request_fields.flag(fields, "with_ttl"),
+        expires_at_ms=request_fields.uint(fields, "expires_at_ms", 1, _MAX_EXPIRY_MS),
+        keep_ttl=request_fields.flag(fields, "keep_ttl"),
     )
 
 

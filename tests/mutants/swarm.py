@@ -12,6 +12,7 @@ from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
 from kvbus.torture.plan import SWARM
 from kvbus_modes.ap.repair import rebalancing
+from kvbus_modes.ap.versions import record
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change
 from kvbus_modes.cp.requests import counters
@@ -62,6 +63,11 @@ def corrupt_source_is_kept() -> None:
     replace_method(rebalancing.Rebalancer, "_copy_source", giver)
 
 
+def touches_merge_by_bytes() -> None:
+    """An AP replica chooses between two copies of a version by comparing their bytes, which can discard a touch."""
+    replace_function(record.precedence, lambda sibling: (0, 0.0, sibling))
+
+
 MUTANTS = [
     Mutant(
         "incr-id-expires", "an increment's id expires with its counter", increment_id_expires,
@@ -74,5 +80,9 @@ MUTANTS = [
     Mutant(
         "corrupt-source-is-kept", "a rebalance waits for a corrupt source forever", corrupt_source_is_kept,
         by=("recovered",), theme=SWARM,
+    ),
+    Mutant(
+        "touches-merge-by-bytes", "a merge discards an acknowledged touch", touches_merge_by_bytes,
+        by=("touched",), theme=SWARM,
     ),
 ]  # fmt: skip

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvbus.client.api.options import READ_OPTIONS, WRITE_OPTIONS, RequestParams, resolve_params, to_bytes
+from kvbus.client.api.options import (
+    NO_OPTIONS,
+    READ_OPTIONS,
+    WRITE_OPTIONS,
+    Options,
+    RequestParams,
+    resolve_params,
+    to_bytes,
+)
 from kvbus.client.api.requests import CallerOptions, OperationFactory, Request, Text
 from kvbus.client.failures import Siblings, Unreachable
-from kvbus.client.replies import GetReply, Outcome, PutReply
+from kvbus.client.replies import ExpiringGet, GetReply, Outcome, PutReply
 from kvbus.errors import BadRequest, ClientError, Conflict, TooManySiblings, Unsupported
 
 Merge = Callable[[list[bytes]], Text]
@@ -33,15 +41,8 @@ class Absent(Exception):
     """The key has no value to keep."""
 
 
-def checked_ttl(ttl_ms: int) -> int:
-    """Validate the TTL of a ``touch``. None raises ``TypeError``, because ``modify`` would keep the old TTL."""
-    if type(ttl_ms) is not int:
-        raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
-    return ttl_ms
-
-
 def keep_value(found: list[bytes]) -> bytes:
-    """Return the key's only value unchanged. This is the merge function of ``touch``.
+    """Return the key's only value unchanged. A ``touch`` that has to rewrite the value uses this function.
 
     Raises:
         Absent: The key has no value.
@@ -52,6 +53,18 @@ def keep_value(found: list[bytes]) -> bytes:
     if len(found) > 1:
         raise Siblings(found, None)
     return found[0]
+
+
+def _exact_expiry(found: GetReply) -> Options:
+    """Return the request fields with which a write keeps the expiry time of the values that were read.
+
+    A ``cas`` leaves the choice to the node, because a touch may change the expiry without changing the revision.
+    """
+    if found.rev:
+        return (("keep_ttl", True),)
+    if isinstance(found, ExpiringGet) and found.expires_at_ms is not None:
+        return (("expires_at_ms", found.expires_at_ms),)
+    return NO_OPTIONS
 
 
 class Modification:
@@ -77,6 +90,10 @@ class Modification:
         self._merge = merge
         self._random = random
         self._found: GetReply | None = None
+        # The causal context of the latest read.
+        self.ctx: bytes | None = None
+        # Whether the nodes may be able to keep the expiry exactly, and the request field that last asked them to.
+        self._can_keep_expiry, self._expiry_field = True, ""
         self._value = b""
         self._tries = 0
         self._waited = 0.0
@@ -110,8 +127,10 @@ class Modification:
             reading = self._reading.with_fields(_WITH_TTL if self._keeps_ttl else ())
             return make("get", reading._replace(deadline_ms=left_ms), self._key, None, None)
         self._merge_seconds = now - self._read_at
-        writing = self._writing._replace(deadline_ms=left_ms)
-        if self._keeps_ttl and found.values and None not in found.ttls_ms:
+        exact = _exact_expiry(found) if self._keeps_ttl and self._can_keep_expiry else NO_OPTIONS
+        self._expiry_field = exact[0][0] if exact else ""
+        writing = self._writing._replace(deadline_ms=left_ms).with_fields(exact)
+        if self._keeps_ttl and not exact and found.values and None not in found.ttls_ms:
             writing = writing.with_fields((("ttl_ms", max(1, *filter(None, found.ttls_ms))),))
         if found.rev is None:
             return make("put", writing, self._key, self._value, found.ctx)
@@ -134,12 +153,20 @@ class Modification:
             if self._waited * 1000 >= self._writing.deadline_ms:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
             self._read_at = now
+            self.ctx = outcome.ctx
             self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._schedule_retry(outcome)
         elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_ttl:
             # Nodes of older versions reject ``with_ttl``.
             self._keeps_ttl = False
+        elif (
+            isinstance(outcome, BadRequest | Unsupported)
+            and self._expiry_field
+            and self._expiry_field in outcome.message
+        ):
+            # Older nodes and other modes reject the field by name. The write is repeated with the remaining TTL.
+            self._can_keep_expiry = False
         elif isinstance(outcome, Unsupported):
             raise Unsupported(f"in modify, {outcome.message}", details=outcome.details)
         elif isinstance(outcome, ClientError):

@@ -96,8 +96,15 @@ class IncrementOptions(TypedDict, total=False):
 
 
 class TouchOptions(TypedDict, total=False):
-    """The options of ``touch``. They have the same meaning as in :class:`WriteOptions`."""
+    """The options of ``touch``.
 
+    Attributes:
+        rev: In a CP keyspace, set the TTL only if the key is still at this revision.
+        deadline_ms: The timeout in milliseconds.
+        keyspace: The keyspace to use instead of the client's default.
+    """
+
+    rev: int | None
     deadline_ms: int | None
     keyspace: str | None
 
@@ -195,6 +202,7 @@ WRITE_OPTIONS = frozenset(WriteOptions.__annotations__)
 DELETE_OPTIONS = WRITE_OPTIONS - {"ttl_ms"}
 CAS_OPTIONS = frozenset(CasOptions.__annotations__)
 INCREMENT_OPTIONS = frozenset(IncrementOptions.__annotations__)
+TOUCH_OPTIONS = WRITE_OPTIONS | {"rev"}
 GET_OPTIONS = frozenset(ReadOptions.__annotations__) | {"with_ttl"}
 READ_OPTIONS = frozenset(ReadOptions.__annotations__)
 NODE_OPTIONS = frozenset(NodeOptions.__annotations__)

@@ -17,13 +17,14 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import UnreadErrors
-from kvbus.client.api.modify import Absent, Merge, Modification, checked_ttl, keep_value
+from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams
 from kvbus.client.api.requests import CallerOptions, Items, OperationFactory, Text
+from kvbus.client.failures import Siblings
 from kvbus.client.machine.handshake import PROTOCOL_VERSION
 from kvbus.client.replies import Fields, GetReply, PutReply
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, UnknownOp, Unsupported
 
 T = TypeVar("T")
 
@@ -77,8 +78,18 @@ def delete_many(
 
 def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:
     change = Modification(caller.defaults, key, merge, options, caller.random)
+    yield from _take_turn(change)
+    return (yield from _read_and_write(caller, change))
+
+
+def _take_turn(change: Modification) -> Procedure[float]:
+    """Wait for the client's earlier calls on the key, and return the seconds that this took."""
     waited: float | None = yield Turn(change.place, change.max_queue_seconds)
     change.begin(waited is not None, waited or 0.0)
+    return waited or 0.0
+
+
+def _read_and_write(caller: Caller, change: Modification) -> Procedure[PutReply]:
     while change.reply is None:
         if change.pause:
             yield Pause(change.pause)
@@ -88,10 +99,28 @@ def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> P
 
 
 def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
+    """Set a TTL on the node. For older nodes and for modes without ``touch``, write the value again instead."""
+    operation = requests.touch(caller.make, caller.defaults, key, ttl_ms, options)
+    write_options = {name: value for name, value in options.items() if name != "rev"} | {"ttl_ms": ttl_ms}
+    rewrite = Modification(caller.defaults, key, keep_value, write_options, caller.random)
+    # The turn keeps the client's later calls on the key behind a rewrite.
+    waited_ms = int((yield from _take_turn(rewrite)) * 1000)
+    operation.terms = operation.terms._replace(deadline_ms=max(1, operation.terms.deadline_ms - waited_ms))
+    (outcome,) = yield [operation]
+    if not isinstance(outcome, ClientError):
+        if "values" in outcome:
+            raise Siblings(outcome["values"], outcome.get("ctx"))
+        return outcome.get("touched") is True
+    if not isinstance(outcome, UnknownOp | Unsupported) or "field" in outcome.details:
+        raise outcome
+    if options.get("rev") is not None:
+        raise Unsupported(f"touch with rev needs a CP keyspace and members that all support it ({outcome.message})")
     try:
-        yield from modify(caller, key, keep_value, {**options, "ttl_ms": checked_ttl(ttl_ms)})
+        yield from _read_and_write(caller, rewrite)
     except Absent:
         return False
+    except Siblings as error:
+        raise Siblings(error.values, rewrite.ctx) from None
     return True
 
 

@@ -12,6 +12,7 @@ from kvbus.client.api.options import (
     GET_OPTIONS,
     INCREMENT_OPTIONS,
     NODE_OPTIONS,
+    TOUCH_OPTIONS,
     WRITE_OPTIONS,
     Options,
     RequestParams,
@@ -79,6 +80,17 @@ def incr(
     if once is not None:
         fields += (("once", to_bytes(once, "id")),)
     return make("incr", agreed.with_fields(fields), to_bytes(key, "key"), None, None)
+
+
+def touch(
+    make: OperationFactory[Request], own: RequestParams, key: object, ttl_ms: object, options: CallerOptions
+) -> Request:
+    if type(ttl_ms) is not int:
+        raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
+    if type(options.get("rev")) not in (int, type(None)):
+        raise TypeError("rev must be an int: the rev of an earlier reply")
+    params = resolve_params(own, {**options, "ttl_ms": ttl_ms}, TOUCH_OPTIONS, "touch")
+    return make("touch", params, to_bytes(key, "key"), None, None)
 
 
 def puts(make: OperationFactory[Request], own: RequestParams, items: Items, asked: CallerOptions) -> list[Request]:

@@ -253,7 +253,9 @@ class BlockingOperations(ABC):
         return self._perform(procedures.modify(self._caller, key, merge, options))
 
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
-        """Set the TTL of the value stored under ``key``.
+        """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
+
+        If the cluster does not support this yet, the call writes the value again, which creates a new version.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
@@ -261,11 +263,12 @@ class BlockingOperations(ABC):
             **options: See :class:`~kvbus.client.api.options.TouchOptions`.
 
         Returns:
-            True if the TTL was set, or False if the key has no value.
+            True if the TTL was set, or False if the key has no value or is not at the revision ``rev``.
 
         Raises:
-            Siblings: The key has several values.
-            ClientError: The operation failed, as in :meth:`modify`.
+            Siblings: The key has several values, and their TTLs are unchanged.
+            Unsupported: ``rev`` was given, but the keyspace or a member of the cluster does not support it.
+            ClientError: The operation failed, as in :meth:`put`.
         """
         return self._perform(procedures.touch(self._caller, key, ttl_ms, options))
 

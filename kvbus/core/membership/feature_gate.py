@@ -27,16 +27,18 @@ class FeatureGate:
         self._announced = announced
 
     def refused_operations(self) -> dict[str, str]:
-        """Map each kind of operation that a connected member does not support to the reason for rejecting it.
+        """Map each kind of operation, and each option, that a member does not support to the reason for rejecting it.
 
-        Members that are down do not count. They are sent no requests, and they must not make an operation unavailable.
+        Members that are down are sent no requests, and they must not make an operation unavailable. Such a member
+        counts only for a stored feature, and only if its latest hello lacked that feature.
         """
-        connected, _ = self._peers(self._topology.state)
+        connected, down = self._peers(self._topology.state)
+        known = connected + [name for name in down if name in self._announced]
         return {
             operation: f"{operation} is not supported by {', '.join(outdated)}; upgrade kvbus there, then retry"
             for name, feature in FEATURES.items()
-            if (outdated := self._lacking(name, connected))
-            for operation in feature.operations
+            if (outdated := self._lacking(name, known if feature.is_stored else connected))
+            for operation in (*feature.operations, *feature.options)
         }
 
     def require(self, feature: str, document: Document) -> None:

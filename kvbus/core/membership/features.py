@@ -21,11 +21,16 @@ class Feature:
 
     Attributes:
         operations: Kinds of client operations, as in ``RequestColumns.kind``.
+        options: Fields of ``Options`` that are unset by default.
         settings: Fields of ``Keyspace`` with their allowed values. The first value is the default, which describes the
             behaviour of versions without the feature.
+        is_stored: Whether the operations store data that a version without the feature would misread. Such a member
+            then blocks them even while it is down, because it receives the data when it returns.
     """
 
     operations: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    is_stored: bool = False
     settings: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
 
 
@@ -35,6 +40,8 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
 
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
+    "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
+    "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

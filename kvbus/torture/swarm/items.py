@@ -1,4 +1,4 @@
-"""The workload of every swarm keyspace: keys that are written once, deleted or left to expire, and shared AP sets."""
+"""The workload of every swarm keyspace: shared AP sets, and keys that are written once, touched, deleted or expire."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import cast
+from typing import NamedTuple, cast
 
 from kvbus.sim.plain_client import Fields
 from kvbus.testing.history import History, Kind, Operation
@@ -18,11 +18,20 @@ from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.session import Session, outcome_of
 
 WATCHED_PREFIX = "item-"
-_SETS, _EXPIRING = "set-", "expiring-"
+_SETS, _EXPIRING, _TOUCHED = "set-", "expiring-", "touched-"
 _SHARED_SETS = 3
 _DAY_MS = 86_400_000
 _PADDING = b"|"
 _BATCH_KEYS = 50
+
+
+class _Touch(NamedTuple):
+    """An acknowledged touch that started at ``start`` and either extended or shortened a TTL."""
+
+    key: str
+    start: float
+    extends: bool
+    is_weak: bool
 
 
 class Items:
@@ -38,8 +47,12 @@ class Items:
         self._deletable: list[str] = []
         # The operations that did not require a quorum, identified by the numbers that the recorder gave them.
         self._weak: set[int] = set()
+        self._touches: list[_Touch] = []
         self._actions: list[Callable[[], None]] = [self._put, self._get]
-        self._actions += [self._delete] * ("deletes" in workloads) + [self._put_expiring] * self._has_ttls
+        self._actions += [self._delete] * ("deletes" in workloads) + [
+            self._put_expiring,
+            self._put_and_touch,
+        ] * self._has_ttls
         self._actions += [self._add_to_set] * ("sets" in workloads and self._is_ap)
 
     def load(self) -> None:
@@ -68,17 +81,17 @@ class Items:
             session.ask_batch(node, fields, [partial(self._found, number, None) for number in numbers])
 
     def verdicts(self, losses: Losses, *, clocks_are_right: bool) -> list[Verdict]:
-        """Check that no write was lost, that quorum reads saw quorum writes, and that values expired."""
+        """Check that no write was lost, that quorum reads saw quorum writes, and that TTLs took effect."""
         recorded = self.recorder.history().operations
         operations = [self._as_promised(number, each, losses) for number, each in enumerate(recorded)]
-        lasting = [each for each in operations if not each.key.startswith(_EXPIRING)]
+        lasting = [each for each in operations if not each.key.startswith((_EXPIRING, _TOUCHED))]
         verdicts = [replace(lost_writes(History(tuple(lasting))), checker="durable")]
         removed = {each.element for each in operations if each.op == "remove"}
         firm = [
             each
             for number, each in enumerate(operations)
             if number not in self._weak and each.element not in removed
-            if not each.final and not each.key.startswith(_EXPIRING)
+            if not each.final and not each.key.startswith((_EXPIRING, _TOUCHED))
         ]
         if any(each.op == "read" and each.outcome == "ok" for each in firm):
             verdicts.append(visibility(History(tuple(firm))))
@@ -87,17 +100,29 @@ class Items:
             alive = [each.key for each in reads if each.found]
             reason = f"{alive[0]} has outlived its TTL" if alive else "every value with a short TTL expired"
             verdicts.append(Verdict(checker="expired", ok=not alive, reason=reason, judged=len(reads)))
+            verdicts.append(self._check_touches(operations, losses))
         return verdicts
+
+    def _check_touches(self, operations: Sequence[Operation], losses: Losses) -> Verdict:
+        """Check that each acknowledged touch decided whether its key exists at the end."""
+        exists = {each.key: bool(each.found) for each in operations if each.final and each.outcome == "ok"}
+        touches = [
+            each
+            for each in self._touches
+            if each.key in exists
+            if not self._is_ap or each.start > _safe_after(losses, is_weak=each.is_weak, removes=not each.extends)
+        ]
+        wrong = next((each for each in touches if exists[each.key] != each.extends), None)
+        reason = "every touch took effect"
+        if wrong is not None:
+            reason = f"{wrong.key} {'expired' if wrong.extends else 'did not expire'} despite an acknowledged touch"
+        return Verdict(checker="touched", ok=wrong is None, reason=reason, judged=len(touches))
 
     def _as_promised(self, number: int, operation: Operation, losses: Losses) -> Operation:
         """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""
         if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
             return operation
-        safe_after = max(
-            losses.ap_writes_after,
-            losses.weak_writes_after if number in self._weak else losses.ap_writes_after,
-            losses.ap_deletes_after if operation.op == "remove" else losses.ap_writes_after,
-        )
+        safe_after = _safe_after(losses, is_weak=number in self._weak, removes=operation.op == "remove")
         return operation if operation.start > safe_after else replace(operation, outcome="unknown")
 
     def _put(self) -> None:
@@ -108,6 +133,27 @@ class Items:
     def _put_expiring(self) -> None:
         element = self._new_element()
         self._add(self._new_key(_EXPIRING, element), element, element.encode(), {"ttl_ms": self._rng.randint(1, 3000)})
+
+    def _put_and_touch(self) -> None:
+        """Write a value and then extend a short TTL to a day, or shorten a TTL of a day."""
+        key, extends = self._new_key(_TOUCHED, self._new_element()), self._rng.random() < 0.5
+        short_ms = self._rng.randint(1, 3000)
+        first_ms, second_ms = (short_ms, _DAY_MS) if extends else (_DAY_MS, short_ms)
+
+        def touch(reply: Fields | None) -> None:
+            quorum = self._quorum() if self._rng.random() < 2 / 3 else {}
+            fields = {"op": "touch", "key": key.encode(), "ttl_ms": second_ms, **quorum}
+            if reply is not None and "rev" in reply:
+                fields["rev"] = reply["rev"]
+            attempt = _Touch(key, self._session.now, extends, is_weak=not quorum)
+            self._session.ask(self._session.choose_node(), fields, partial(self._touched, attempt))
+
+        fields = {"op": "put", "key": key.encode(), "value": b"touched", "ttl_ms": first_ms}
+        self._session.ask(self._session.choose_node(), fields, touch)
+
+    def _touched(self, attempt: _Touch, reply: Fields | None) -> None:
+        if reply is not None and reply.get("touched"):
+            self._touches.append(attempt)
 
     def _get(self) -> None:
         if self._keys:
@@ -135,6 +181,10 @@ class Items:
                 context = {"ctx": reply["ctx"]} if self._is_ap else {}
                 fields = {"op": "delete", "key": key.encode(), **context, **self._draw_quorum(number)}
                 self._session.ask(node, fields, partial(self._written, number, found=found))
+                if self._has_ttls:
+                    # The check for lost writes fails if this concurrent touch revives the key.
+                    touch = {"op": "touch", "key": key.encode(), "ttl_ms": _DAY_MS}
+                    self._session.ask(self._session.choose_node(), touch, lambda _: None)
 
         self._read(key, delete)
 
@@ -187,3 +237,12 @@ class Items:
     def _new_key(self, prefix: str, element: str) -> str:
         self._keys.append(prefix + element)
         return prefix + element
+
+
+def _safe_after(losses: Losses, *, is_weak: bool, removes: bool) -> float:
+    """Return the time after which no fault was allowed to destroy an acknowledged AP write of this kind."""
+    return max(
+        losses.ap_writes_after,
+        losses.weak_writes_after if is_weak else losses.ap_writes_after,
+        losses.ap_deletes_after if removes else losses.ap_writes_after,
+    )

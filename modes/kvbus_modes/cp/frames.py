@@ -24,8 +24,12 @@ CARRIED = 0x28
 INCREMENT = 0x29
 READ_INDEX = 0x2A
 READ_INDEX_ANSWER = 0x2B
+SET_EXPIRY = 0x2C
 REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
+
+FORWARD_KINDS = {"incr": INCREMENT, "touch": SET_EXPIRY, "keep_ttl": SET_EXPIRY}
+"""The requests that have their own frame kind, because earlier versions would misread them in a FORWARD."""
 
 KNOWS_READ_INDEX = 1
 """A flag of RAFT, BEATS and BEAT_ANSWERS: the sender supports READ_INDEX. Earlier versions ignore it."""
@@ -54,7 +58,8 @@ Answer: TypeAlias = Found | ClientError
 class GroupRequest(NamedTuple):
     """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
 
-    ``kind`` is ``get``, ``put``, ``incr`` or ``scan``. A put whose value is None is a delete.
+    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr`` or ``scan``. A put whose value is None is a delete.
+    ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
 
     Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
     ids.

@@ -228,7 +228,7 @@ class CpMode(Mode):
             self._reads.serve(peer, head.batch, frame[HEAD_BYTES:], out)
         elif head.kind == frames.READ_INDEX_ANSWER:
             self._reads.handle_response(peer, head, frame[HEAD_BYTES:], now, out)
-        elif head.kind in (frames.FORWARD, frames.INCREMENT):
+        elif head.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY):
             self._serve_forward(peer, head, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif head.kind == frames.FORWARD_ANSWER:
             self._requests.handle_response(peer, head, frame[HEAD_BYTES:], now, self._output, out)

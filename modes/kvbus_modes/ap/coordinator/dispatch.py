@@ -1,6 +1,6 @@
 """Dispatch of client requests: admission control, quorum selection, fallback nodes and forwarding.
 
-A write is coordinated by a node that holds a replica of its key. Any node can coordinate reads and scans.
+A write is coordinated by a node that holds a replica of its key. Any node can coordinate reads, scans and touches.
 
 A *tick* holds the time and the input for one step of the node. Its operations arrive in *columns*: batches of one kind
 of operation, stored as parallel lists.
@@ -8,7 +8,7 @@ of operation, stored as parallel lists.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from kvbus.core.keyspace import Keyspace
@@ -25,21 +25,26 @@ from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.explain import Explainer
 from kvbus_modes.ap.coordinator.forwarding import Forwarder, split_requests
-from kvbus_modes.ap.coordinator.reads import ReadCoordinator
+from kvbus_modes.ap.coordinator.reads import ReadBatch, ReadCoordinator, Records
 from kvbus_modes.ap.coordinator.replies import TOKEN, Replies, overloaded
 from kvbus_modes.ap.coordinator.scans import ScanCoordinator
 from kvbus_modes.ap.coordinator.sloppy_quorum import FallbackSelector
+from kvbus_modes.ap.coordinator.touches import touch_records
+from kvbus_modes.ap.coordinator.write_batch import Versions
 from kvbus_modes.ap.coordinator.writes import WriteCoordinator
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
 
 OPERATIONS: Mapping[str, frozenset[str]] = {
     "get": frozenset({"r", "pr", "cl", "receipt", "explain"}),
-    "put": frozenset({"w", "pw", "cl", "ttl_ms", "ctx", "receipt"}),
+    "put": frozenset({"w", "pw", "cl", "ttl_ms", "expires_at_ms", "ctx", "receipt"}),
     "delete": frozenset({"w", "pw", "cl", "ctx", "receipt"}),
+    "touch": frozenset({"w", "pw", "cl", "ttl_ms", "receipt"}),
     "scan": frozenset({"r", "pr", "cl", "receipt"}),
     "watch": frozenset(),
 }
+READ_FIRST = ("get", "touch")
+"""The kinds of operations that begin with a quorum read."""
 
 
 class Coordinator:
@@ -70,7 +75,7 @@ class Coordinator:
             local, env, hints=hints, relays=relays, hand_over=self._forward_corrupt, sibling_cap=context.limits.siblings
         )
         explainer = Explainer(context.me, topology, self.answers.guarantee)
-        self.reads = ReadCoordinator(local, env, explain=explainer.explain)
+        self.reads = ReadCoordinator(local, env, explain=explainer.explain, on_touch_read=self._write_touched)
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
         self.forwarding = Forwarder(links=links, answers=self.answers, alarm=alarm, topology=topology)
 
@@ -105,8 +110,7 @@ class Coordinator:
         self.scans.sweep(now, wall_ms, out)
         self.forwarding.sweep(now, out)
 
-    def _resolve_quorum(self, kind: str, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
-        reading = kind in ("get", "scan")
+    def _resolve_quorum(self, reading: bool, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
         return requirement(
             asked=options.r if reading else options.w,
             primaries=options.pr if reading else options.pw,
@@ -126,21 +130,9 @@ class Coordinator:
         columns = admitted
         if keyspace.conflicts == "newest" and columns.kind != "get":
             columns.contexts = [None] * len(columns.contexts)
-        # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
-        links = self._links
-        alive, responsive = links.reachable() if columns.kind == "get" else links.writable(), links.responsive(now)
-        for located in self._locators[columns.keyspace].locate(columns):
-            try:
-                required = self._resolve_quorum(columns.kind, columns.options, keyspace, located.replicas)
-            except ClientError as error:
-                self.answers.fail(located.columns, error, 0.0, out)
-                continue
-            if not required.demanded and not required.met_by(responsive):
-                located = self._fallbacks.add_fallbacks(located, required, columns.kind == "get", now)
-            refusal = required.refusal(located.replicas.mask & alive)
-            if refusal is not None:
-                self.answers.fail(located.columns, refusal, 0.0, out)
-            elif columns.kind == "get":
+        is_read = columns.kind in READ_FIRST
+        for located, required in self._locate(columns, keyspace, is_read, now, out):
+            if is_read:
                 self.reads.start(located, keyspace, required, now, wall_ms, out)
             elif located.replicas.mask >> self._me & 1:
                 self.writes.start(located, keyspace, required, now, wall_ms, out)
@@ -149,6 +141,36 @@ class Coordinator:
                     "forwarded to a node that is not a replica of the key", details={"epoch": self._ownership.epoch}
                 )
                 self._forward(located, stale, now, out)
+
+    def _locate(
+        self, columns: RequestColumns, keyspace: Keyspace, is_read: bool, now: float, out: Effects
+    ) -> Iterator[tuple[Located, Requirement]]:
+        """Yield the operations of each replica set with their quorum. Fail those whose quorum cannot be met."""
+        # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
+        links = self._links
+        alive, responsive = links.reachable() if is_read else links.writable(), links.responsive(now)
+        for located in self._locators[columns.keyspace].locate(columns):
+            try:
+                required = self._resolve_quorum(is_read, columns.options, keyspace, located.replicas)
+            except ClientError as error:
+                self.answers.fail(located.columns, error, 0.0, out)
+                continue
+            if not required.demanded and not required.met_by(responsive):
+                located = self._fallbacks.add_fallbacks(located, required, is_read, now)
+            refusal = required.refusal(located.replicas.mask & alive)
+            if refusal is None:
+                yield located, required
+            else:
+                self.answers.fail(located.columns, refusal, 0.0, out)
+
+    def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
+        """Continue touches whose read is complete. Their replicas may have changed, so they are located again."""
+        columns, touched = touch_records(batch, records, self.answers, now, wall_ms, out)
+        if touched:
+            for located, required in self._locate(columns, batch.keyspace, False, now, out):
+                keys = located.engine_keys
+                versions = Versions(located, [None] * len(keys), [touched[key] for key in keys], wall_ms)
+                self.writes.start_touched(versions, batch.keyspace, required, batch.started, now, out)
 
     def _admit(self, columns: RequestColumns, now: float, out: Effects) -> RequestColumns | None:
         """Count the operations as pending, and reject any that exceed the limit on pending operations.
@@ -197,7 +219,7 @@ class Coordinator:
         columns.calls, columns.slots, columns.keys = [scan.call], [0], [b""]
         if self._admit(columns, now, out) is None:
             return
-        resolve = partial(self._resolve_quorum, "scan", scan.options, keyspace)
+        resolve = partial(self._resolve_quorum, True, scan.options, keyspace)
         try:
             self.scans.start(scan, columns, keyspace, resolve, now)
         except ClientError as error:

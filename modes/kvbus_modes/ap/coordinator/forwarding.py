@@ -172,7 +172,7 @@ def _request_body(batch_id: BatchId, columns: RequestColumns) -> bytes:
         "values": columns.values,
         "ctxs": columns.contexts,
     }
-    for name in ("w", "pw", "cl", "ttl_ms", "deadline_ms", "receipt"):
+    for name in ("w", "pw", "cl", "ttl_ms", "expires_at_ms", "deadline_ms", "receipt"):
         value = getattr(columns.options, name)
         if value:
             fields[name] = value

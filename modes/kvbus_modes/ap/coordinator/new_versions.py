@@ -33,7 +33,7 @@ class VersionFactory:
         """
         columns, keys = located.columns, located.engine_keys
         ttl_ms = columns.options.ttl_ms
-        expiry_ms = None if ttl_ms is None else wall_ms + ttl_ms
+        expiry_ms = columns.options.expires_at_ms if ttl_ms is None else wall_ms + ttl_ms
         timestamp = self._replica.timestamp(wall_ms)
         fresh: dict[bytes, bytes] | None = None
         contexts = columns.contexts

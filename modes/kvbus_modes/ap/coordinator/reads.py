@@ -112,12 +112,14 @@ class ReadBatch(Batch):
 
 
 Explain = Callable[["ReadBatch", Keyspace, Records, int], dict[str, object]]
+OnTouchRead = Callable[[ReadBatch, Records, float, int, Effects], None]
+"""Continues a batch of touches with the merged records, the time and the wall clock."""
 
 
 class ReadCoordinator:
     """All read batches that this node coordinates."""
 
-    def __init__(self, local: LocalData, env: BatchEnv, *, explain: Explain) -> None:
+    def __init__(self, local: LocalData, env: BatchEnv, *, explain: Explain, on_touch_read: OnTouchRead) -> None:
         self._replica = local.replica
         self._repairs = local.repairs
         self._links = env.links
@@ -126,6 +128,7 @@ class ReadCoordinator:
         self._metrics = env.metrics
         self._ownership = local.ownership
         self._explain = explain
+        self._on_touch_read = on_touch_read
         self._new_batch = env.new_batch
         self._me = env.links.me
         self.open: dict[BatchId, ReadBatch] = {}
@@ -333,6 +336,9 @@ class ReadCoordinator:
             self._split_unread(batch, len(records), is_full, now, out)
         if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:
             records = self._fail_unknown_keys(batch, records, now, out)
+        if batch.columns.kind == "touch":
+            self._on_touch_read(batch, records, now, wall_ms, out)
+            return
         if batch.columns.options.explain and records:
             explained = self._explain(batch, batch.keyspace, records, wall_ms)
             for call in batch.columns.calls:

@@ -176,9 +176,12 @@ class Replies:
 
 
 def note_ttls(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
-    """Add the remaining TTLs of the values in ``records`` to the replies."""
+    """Add the remaining TTLs of the values in ``records`` to the replies, and the time at which the last expires."""
     for call, slot, record in zip(columns.calls, columns.slots, records, strict=True):
-        call.note_lives(slot, remaining_ttls(record, wall_ms, newest) if record else [])
+        ttls = remaining_ttls(record, wall_ms, newest) if record else []
+        call.note_lives(slot, ttls)
+        if ttls and None not in ttls:
+            call.note_expiry(slot, wall_ms + max(filter(None, ttls)))
 
 
 def overloaded() -> Overloaded:

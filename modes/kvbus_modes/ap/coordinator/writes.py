@@ -13,6 +13,7 @@ reply could replace newer writes.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from math import ceil
 
@@ -21,7 +22,7 @@ from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, Lsn, NodeIndex
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import QuorumState
@@ -114,6 +115,16 @@ class WriteCoordinator:
             located, current = located.select(intact), [found[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
+    def start_touched(
+        self, versions: Versions, keyspace: Keyspace, requirement: Requirement, begun: float, now: float, out: Effects
+    ) -> None:
+        """Replicate the records of touches that arrived at ``begun``. This node does not have to be a replica."""
+        columns = versions.located.columns
+        # A touch replaces no version, so it must be treated neither as a delete nor as a write without a context.
+        columns.values, columns.contexts = [b""] * len(columns.keys), [b""] * len(columns.keys)
+        _reduce_deadline(columns, now - begun)
+        self._replicate(versions, keyspace, requirement, now, out)
+
     def _on_repaired(
         self,
         located: Located,
@@ -169,7 +180,10 @@ class WriteCoordinator:
                 self._replicate(versions.select(half), keyspace, requirement, now, out)
             return
         try:
-            lsn = self._replica.store(keys, records, payload, previous, out)
+            if columns.kind == "touch":
+                lsn = self._merge_touched(versions, payload, out)
+            else:
+                lsn = self._replica.store(keys, records, payload, previous, out)
         except ReadOnly as error:
             self._lease.end()
             self._answers.fail(columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.again else error, 0.0, out)
@@ -178,8 +192,8 @@ class WriteCoordinator:
         batch.awaited = located.replicas.mask & self._links.writable()
         if missed := located.replicas.mask & ~batch.awaited:
             self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
-        if self._ownership.refused(keys, located.replicas.epoch):
-            # The records stored here will be handed off, but this node does not count as a replica.
+        if lsn is None or self._ownership.refused(keys, located.replicas.epoch):
+            # Any records stored here will be handed off, but this node does not count as a replica.
             batch.awaited &= ~(1 << self._me)
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
@@ -189,7 +203,21 @@ class WriteCoordinator:
         if None in columns.contexts and not versions.again:
             flags |= REPLACES
         self._send(batch, flags, digest + payload, now, out)
-        self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
+        if lsn is None:
+            self._check_quorums(batch, now, out)
+        else:
+            self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
+
+    def _merge_touched(self, versions: Versions, payload: bytes, out: Effects) -> Lsn | None:
+        """Merge touched records into the local replica. Return None if this node has none or cannot store them.
+
+        A merge is needed, because a put or a delete may have arrived since the records were read.
+        """
+        located = versions.located
+        if located.replicas.mask >> self._me & 1:
+            with suppress(ReadOnly, CorruptionError):
+                return self._replica.merge_in(located.engine_keys, versions.records, payload, NO_DIGEST, out)[0]
+        return None
 
     def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
         replicas, space = batch.replicas, batch.keyspace.space

@@ -5,6 +5,9 @@ The times are u64 (ms since 1970), and the other three fields are columns of :mo
 is a delete, and an absent revision makes the write unconditional. An expiry of 0 means that the values never expire.
 Version 1 of the format has no times.
 
+An entry of touches has the same layout, but starts with 3 and has only absent values. It sets the expiry time of each
+key that exists and is at the expected revision, if there is one. The record keeps its value and its revision.
+
 A record consists of the revision (u64, little-endian) and the value. The revision is the index of the entry that wrote
 the record. If the revision's top bit is set, the expiry time (u64) precedes the value. A deleted key has no record.
 
@@ -28,13 +31,14 @@ from kvbus.errors import ClientError, Conflict
 
 _HEAD = Struct("<BQQ")
 _VERSION = 2
+_TOUCHES = 3
 _ABSENT = ABSENT.to_bytes(4, "little")
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
 
 Outcome: TypeAlias = int | ClientError
-"""The result of a write: its revision, or the error that prevented it."""
+"""The result of a write: the index of its entry, or the error that prevented it."""
 
 
 class Change(NamedTuple):
@@ -45,14 +49,15 @@ class Change(NamedTuple):
     expected: Sequence[bytes | None]
     time_ms: int = 0
     expires_at_ms: int = 0
+    is_touch: bool = False
 
     @property
     def is_unconditional(self) -> bool:
-        """Whether all writes are unconditional."""
-        return self.expected.count(None) == len(self.expected)
+        """Whether all writes are unconditional. A touch always depends on the key's record."""
+        return not self.is_touch and self.expected.count(None) == len(self.expected)
 
     def encode(self) -> bytes:
-        head = _HEAD.pack(_VERSION, self.time_ms, self.expires_at_ms)
+        head = _HEAD.pack(_TOUCHES if self.is_touch else _VERSION, self.time_ms, self.expires_at_ms)
         return head + pack_full_column(self.keys) + pack_column(self.values) + pack_column(self.expected)
 
 
@@ -64,14 +69,14 @@ def decode(entry: bytes) -> Change:
     """
     if not entry:
         return Change((), (), ())
-    if entry[0] not in (1, _VERSION):
-        raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 and 2")
-    _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] == _VERSION else (1, 0, 0)
-    keys, end = unpack_full_column(entry, _HEAD.size if entry[0] == _VERSION else 1)
+    if entry[0] not in (1, _VERSION, _TOUCHES):
+        raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 3")
+    _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] > 1 else (1, 0, 0)
+    keys, end = unpack_full_column(entry, _HEAD.size if entry[0] > 1 else 1)
     values, end = unpack_column(entry, end)
     is_blind = entry[end + 4 :] == _ABSENT * len(keys)
     expected: Sequence[bytes | None] = [None] * len(keys) if is_blind else unpack_column(entry, end)[0]
-    return Change(keys, values, expected, time_ms, expires_at_ms)
+    return Change(keys, values, expected, time_ms, expires_at_ms, entry[0] == _TOUCHES)
 
 
 def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
@@ -105,6 +110,11 @@ def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
     stay. Applying a failed condition still removes an expired or empty record.
     """
     return Change(keys, [None] * len(keys), [_REVISION.pack(_EXPIRES)] * len(keys), wall_ms).encode()
+
+
+def is_removed(outcome: Outcome) -> bool:
+    """Return whether a key is absent after the :func:`removal` that had this outcome."""
+    return not (isinstance(outcome, Conflict) and outcome.details["rev"])
 
 
 def deletion(keys: Sequence[bytes], wall_ms: int) -> bytes:
@@ -144,13 +154,17 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
             continue
         found: list[Outcome] = []
         for key, value, expected in zip(change.keys, change.values, change.expected, strict=True):
-            if expected is not None:
+            if expected is not None or change.is_touch:
                 record = records.get(key, present[key])
-                revision, _ = read_record(record, change.time_ms)
-                if _REVISION.pack(revision) != expected:
+                revision, current = read_record(record, change.time_ms)
+                if expected not in (None, _REVISION.pack(revision)) or (change.is_touch and not revision):
                     if record is not None and not revision:
                         records[key] = b""
                     found.append(_conflict(revision))
+                    continue
+                if change.is_touch:
+                    records[key] = _record(revision, current[0], change.expires_at_ms)
+                    found.append(index)
                     continue
             records[key] = b"" if value is None else _record(index, value, change.expires_at_ms)
             found.append(index)
@@ -161,9 +175,15 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
 def _expected_records(
     changes: Sequence[Change], find: Callable[[Sequence[bytes]], Sequence[bytes | None]]
 ) -> dict[bytes, bytes | None]:
-    """Return the current records of the keys that ``changes`` write conditionally."""
-    pairs = [pair for change in changes for pair in zip(change.keys, change.expected, strict=True)]
-    names = sorted({key for key, expected in pairs if expected})
+    """Return the current records of the keys that ``changes`` touch or write conditionally."""
+    names = sorted(
+        {
+            key
+            for change in changes
+            for key, expected in zip(change.keys, change.expected, strict=True)
+            if expected or change.is_touch
+        }
+    )
     return dict(zip(names, find(names), strict=True))
 
 

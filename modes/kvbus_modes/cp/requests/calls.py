@@ -16,7 +16,7 @@ from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, Conflict
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
 
@@ -25,7 +25,8 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "get": frozenset({"stale", "receipt"}),
     "put": frozenset({"ttl_ms", "receipt"}),
     "delete": frozenset({"receipt"}),
-    "cas": frozenset({"rev", "ttl_ms", "receipt"}),
+    "cas": frozenset({"rev", "ttl_ms", "keep_ttl", "receipt"}),
+    "touch": frozenset({"rev", "ttl_ms", "receipt"}),
     "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
@@ -47,7 +48,11 @@ def split_operations(
         yield from _increments(columns, engine_keys, locator, group_of)
         return
     most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes))
-    kind, space, options = "get" if columns.kind == "get" else "put", locator.keyspace.space, columns.options
+    space, options = locator.keyspace.space, columns.options
+    kind = columns.kind if columns.kind in ("get", "touch") else "put"
+    if options.keep_ttl:
+        # An entry has one expiry time, so each key needs its own entry.
+        kind, most = "keep_ttl", 1
     deadline_ms, ttl_ms = int(options.deadline_ms * DEADLINE_SHARE), options.ttl_ms or 0
     shares: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
     if kind == "put" and len(set(engine_keys)) < len(engine_keys):
@@ -121,7 +126,7 @@ class Calls:
         found = cast("Sequence[Answer]", answers)
         if columns.kind == "put":
             self.puts_in_flight -= len(found)
-        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind == "incr")
+        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in ("incr", "touch"))
         if is_plain and {*map(type, found)} == {tuple}:
             self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)
             return
@@ -129,7 +134,11 @@ class Calls:
         receipt = self._receipt(group, found, term) if columns.options.receipt else None
         is_read, done = columns.kind == "get", 0
         for call, slot, answer in zip(columns.calls, columns.slots, found, strict=True):
-            if isinstance(answer, ClientError):
+            if columns.kind == "touch" and (isinstance(answer, Conflict) or not isinstance(answer, ClientError)):
+                done += 1
+                call.fields = {"touched": not isinstance(answer, Conflict)}
+                is_complete = call.settle(slot, None)
+            elif isinstance(answer, ClientError):
                 is_complete = call.refuse(slot, answer)
                 self._metrics.requests(columns.kind, MODE, answer.code).observe(now - begun)
                 if answer.code in ("no_quorum", "timeout"):

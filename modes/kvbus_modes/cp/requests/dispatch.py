@@ -30,7 +30,7 @@ from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOn
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
-from kvbus_modes.cp.raft.entries import Outcome, removal
+from kvbus_modes.cp.raft.entries import Outcome, is_removed, removal
 from kvbus_modes.cp.raft.replicas import TIMING, Replicas
 from kvbus_modes.cp.requests.leader_reads import read_local
 from kvbus_modes.cp.requests.pending import Phase, Reply, Request
@@ -118,7 +118,8 @@ class Requests:
             begin, end = end, end + len(request.asked.keys)
             if request.number not in self.in_flight:
                 continue
-            if proposal.term == term:
+            # A write that preceded a read's removal in the log may have saved a record that the read found expired.
+            if proposal.term == term and (request.is_write or all(map(is_removed, outcomes))):
                 own: list[Answer] = [
                     each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
                 ]
@@ -317,8 +318,7 @@ class Requests:
         request.phase, request.peer = Phase.FORWARDED, peer
         self._forwarded[batch] = request
         left_ms = max(1, int((request.deadline - now) * 1000))
-        # Increments have their own frame kind, because earlier versions would misread them in a FORWARD.
-        kind = frames.INCREMENT if request.asked.kind == "incr" else frames.FORWARD
+        kind = frames.FORWARD_KINDS.get(request.asked.kind, frames.FORWARD)
         head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
         out.send_peer(peer, head + request.asked.encode(left_ms, relays))
         self._links.sent(peer, now)

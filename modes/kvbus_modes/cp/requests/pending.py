@@ -55,4 +55,4 @@ class Request:
         self.refused = 0
         self.retry_at = 0.0
         # A write must not be executed twice.
-        self.is_write = group_request.kind in ("put", "incr")
+        self.is_write = group_request.kind not in ("get", "scan")

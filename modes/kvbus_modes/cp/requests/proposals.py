@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from kvbus.consensus.log import GroupLog
 from kvbus.errors import ClientError
 from kvbus.ports.engine import Engine
-from kvbus_modes.cp.raft.entries import Change
+from kvbus_modes.cp.frames import GroupRequest
+from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.requests.counters import PendingRecords, increments
 from kvbus_modes.cp.requests.pending import Request
 
@@ -34,7 +35,7 @@ def build_proposals(
     """Return the entries to append to ``log`` and a proposal for each. This also sets the ``answers`` of increments.
 
     Raises:
-        CorruptionError: A counter's record is corrupt.
+        CorruptionError: The record of a counter, or of a key that keeps its expiry time, is corrupt.
     """
     if (shared := _combine(requests, time_ms)) is not None:
         return [shared.encode()], [Proposal(log.term, requests, shared.is_unconditional)]
@@ -48,30 +49,45 @@ def build_proposals(
             ahead = ahead or PendingRecords(
                 log.entries(log.applied + 1, log.last) + entries, log.applied + 1, engine.multi_get
             )
-            change, numbers = increments(request.asked, ahead, time_ms)
-            request.answers = [each if isinstance(each, ClientError) else (index, [each]) for each in numbers]
+            if request.asked.kind == "keep_ttl":
+                change = _keeping_expiry(request.asked, ahead, time_ms)
+            else:
+                change, numbers = increments(request.asked, ahead, time_ms)
+                request.answers = [each if isinstance(each, ClientError) else (index, [each]) for each in numbers]
         entries.append(change.encode())
         if ahead is not None:
             ahead.add(entries[-1:])
     return entries, proposals
 
 
+def _keeping_expiry(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> Change:
+    """Return an ordinary write with the expiry time that its key will have when the entry is applied."""
+    (record,) = ahead.find(request.keys)
+    expires_at_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
+    if record and read_record(record, time_ms)[0]:
+        expires_at_ms = expiry_of(record)
+    return Change(request.keys, request.values, request.expected, time_ms, expires_at_ms)
+
+
 def _combine(requests: Sequence[Request], time_ms: int) -> Change | None:
     """Combine requests into one change.
 
-    Return None if a request is an increment, the TTLs differ, a key is repeated, or the change would be too large.
+    Return None unless they are all puts or all touches, with one TTL. Also return None if a key is repeated or the
+    change would be too large.
     """
-    ttl_ms = requests[0].asked.ttl_ms
+    kind, ttl_ms = requests[0].asked.kind, requests[0].asked.ttl_ms
+    if kind not in ("put", "touch"):
+        return None
     keys: list[bytes] = []
     values: list[bytes | None] = []
     expected: list[bytes | None] = []
     for request in requests:
         group_request = request.asked
-        if group_request.kind != "put" or group_request.ttl_ms != ttl_ms:
+        if group_request.kind != kind or group_request.ttl_ms != ttl_ms:
             return None
         keys += group_request.keys
         values += group_request.values
         expected += group_request.expected
     if len(requests) > 1 and (len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _SHARED_BYTES):
         return None
-    return Change(keys, values, expected, time_ms, time_ms + ttl_ms if ttl_ms else 0)
+    return Change(keys, values, expected, time_ms, time_ms + ttl_ms if ttl_ms else 0, kind == "touch")

@@ -1,0 +1,36 @@
+"""The step between a touch's quorum read and its write.
+
+A touch reads first, because the local replica may have missed a put or a delete. It then replicates the merged record
+with the new expiry. It issues no dot, so any node can coordinate it.
+"""
+
+from __future__ import annotations
+
+from kvbus.core.request import RequestColumns
+from kvbus.core.tick import Effects
+from kvbus_modes.ap.coordinator.reads import ReadBatch, Records
+from kvbus_modes.ap.coordinator.replies import TOKEN, Replies
+from kvbus_modes.ap.versions.siblings import read_column
+from kvbus_modes.ap.versions.touches import touch
+
+
+def touch_records(
+    batch: ReadBatch, records: Records, replies: Replies, now: float, wall_ms: int, out: Effects
+) -> tuple[RequestColumns, dict[bytes, bytes]]:
+    """Complete the touches of keys that have no value or several. Return the others and their new records by key."""
+    columns, newest = batch.columns, batch.keyspace.conflicts == "newest"
+    assert columns.options.ttl_ms is not None, "the request parser requires the TTL of a touch"
+    expiry_ms = wall_ms + columns.options.ttl_ms
+    values, contexts = read_column(records, wall_ms, newest)
+    touched: dict[bytes, bytes] = {}
+    for call, key, record, found, context in zip(columns.calls, batch.keys, records, values, contexts, strict=True):
+        call.fields = {"touched": len(found) == 1}
+        if len(found) > 1:
+            call.fields |= {"values": found, TOKEN: context}
+        elif record and found:
+            touched[key] = touch(record, expiry_ms, wall_ms, newest)
+    # A degraded read makes the whole touch degraded.
+    replies.mark(batch, batch.keyspace, now)
+    batch.columns = columns.select([index for index, found in enumerate(values) if len(found) != 1])
+    replies.settle(batch, [None] * len(batch.columns.keys), None, batch.keyspace, now, out)
+    return columns.select([index for index, found in enumerate(values) if len(found) == 1]), touched
