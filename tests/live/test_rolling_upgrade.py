@@ -77,7 +77,7 @@ def upgrade(cluster, name, *, empty=False):
 
 @contextmanager
 def load(cluster, cp_keyspace="bank"):
-    """Run AP writes, CP writes and increments. None may fail or be lost, and no increment may be applied twice."""
+    """Run writes, touches and increments. None may fail or be lost, and no increment may be applied twice."""
     failures, sums, written, is_over = [], [], {"default": {}, cp_keyspace: {}}, threading.Event()
 
     def write(keyspace, client, key):
@@ -87,6 +87,13 @@ def load(cluster, cp_keyspace="bank"):
 
     def increment(_keyspace, client, _key):
         sums.append(client.incr(b"counter"))
+
+    def renew(_keyspace, client, key):
+        client.put(key, b"1", ttl_ms=60_000)
+        assert client.touch(key, 3_600_000)
+        client.modify(key, lambda values: b"2")
+        found = client.get(key, with_ttl=True)
+        assert (found.values, found.ttl_ms > 3_000_000) == ([b"2"], True)
 
     def run(number, operation, keyspace):
         with Client(cluster.addresses, keyspace=keyspace) as client:
@@ -99,6 +106,7 @@ def load(cluster, cp_keyspace="bank"):
                     failures.append(f"{operation.__name__} in {keyspace}: {error!r}")
 
     work = [(write, "default"), (write, cp_keyspace), (increment, cp_keyspace)] * 2
+    work += [(renew, "default"), (renew, cp_keyspace)]
     threads = [threading.Thread(target=run, args=(number, *each)) for number, each in enumerate(work)]
     for thread in threads:
         thread.start()

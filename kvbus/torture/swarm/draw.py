@@ -33,12 +33,18 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         seed=seed, theme=SWARM, mode=rng.choice(("ap", "cp", BOTH_MODES)), nodes=nodes, spare_nodes=rng.randint(1, 2),
         replicas=sum(Sites.read(layout).replicas.values()) if layout else rng.choice((1, 2, 3, 3, 3, 3, 3, 3, 5)),
         layout=layout, partitions=partitions, raft_groups=min(partitions, rng.choice((1, 2, 2, 4))), seconds=seconds,
-        keys=4, workloads=tuple(name for name in WORKLOADS if rng.random() < 0.5),
+        keys=4, workloads=_draw_workloads(rng),
     )  # fmt: skip
     nemesis, density = SwarmNemesis(rng, plan), rng.choice(_DENSITIES)
     features = [name for name in _FEATURES if rng.random() < density and (layout or name != "outages")]
     faults: list[Fault] = [fault for name in features for fault in getattr(nemesis, name)()]
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
+
+
+def _draw_workloads(rng: Random) -> tuple[str, ...]:
+    """Choose each workload with probability 1/2. Touches run together with TTLs."""
+    chosen = tuple(name for name in WORKLOADS if name != "touches" and rng.random() < 0.5)
+    return (*chosen, "touches") if "ttls" in chosen else chosen
 
 
 def _layout(rng: Random, nodes: int) -> str:

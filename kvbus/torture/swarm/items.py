@@ -40,7 +40,7 @@ class Items:
     def __init__(self, session: Session, rng: Random, workloads: Sequence[str]) -> None:
         self._session, self._rng = session, rng
         self._is_ap = session.mode == "ap"
-        self._has_ttls = "ttls" in workloads
+        self._has_ttls, self._has_touches = "ttls" in workloads, "touches" in workloads
         self.recorder = Recorder()
         self._count = 0
         self._keys: list[str] = []
@@ -49,11 +49,9 @@ class Items:
         self._weak: set[int] = set()
         self._touches: list[_Touch] = []
         self._actions: list[Callable[[], None]] = [self._put, self._get]
-        self._actions += [self._delete] * ("deletes" in workloads) + [
-            self._put_expiring,
-            self._put_and_touch,
-        ] * self._has_ttls
+        self._actions += [self._delete] * ("deletes" in workloads) + [self._put_expiring] * self._has_ttls
         self._actions += [self._add_to_set] * ("sets" in workloads and self._is_ap)
+        self._actions += [self._put_and_touch] * self._has_touches
 
     def load(self) -> None:
         """Write a few batches of large values, so that there are tables to corrupt and data to move."""
@@ -100,6 +98,7 @@ class Items:
             alive = [each.key for each in reads if each.found]
             reason = f"{alive[0]} has outlived its TTL" if alive else "every value with a short TTL expired"
             verdicts.append(Verdict(checker="expired", ok=not alive, reason=reason, judged=len(reads)))
+        if self._has_touches and clocks_are_right:
             verdicts.append(self._check_touches(operations, losses))
         return verdicts
 
@@ -181,7 +180,7 @@ class Items:
                 context = {"ctx": reply["ctx"]} if self._is_ap else {}
                 fields = {"op": "delete", "key": key.encode(), **context, **self._draw_quorum(number)}
                 self._session.ask(node, fields, partial(self._written, number, found=found))
-                if self._has_ttls:
+                if self._has_touches:
                     # The check for lost writes fails if this concurrent touch revives the key.
                     touch = {"op": "touch", "key": key.encode(), "ttl_ms": _DAY_MS}
                     self._session.ask(self._session.choose_node(), touch, lambda _: None)
