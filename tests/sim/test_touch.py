@@ -8,6 +8,7 @@ from kvbus.client import Siblings
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, NoQuorum, UnknownOp, Unsupported
 from kvbus.node import assembly
+from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.wire.client_requests import Intake
@@ -175,19 +176,19 @@ def test_read_does_not_report_an_expiry_that_a_write_in_flight_prevents(write):
     writer, reader, replies = world.open_plain_client(leader), world.open_plain_client(leader), {}
     client = world.client(leader, keyspace="bank")
     world.timeline.run(1)
-    for step in range(30):
-        fields = {"ks": "bank", "key": b"k"}
-        rev = client.put(b"k", b"v", ttl_ms=200).rev
-        world.timeline.run(client.get(b"k", with_ttl=True).ttl_ms / 1000 - step * 0.0003)
-        request = {**write, **fields, "rev": rev, "ttl_ms": HOUR_MS}
-        writer.ask(request, lambda reply: replies.update(write=reply), patience=5)
-        reads = []
-        for _ in range(12):
-            reader.ask({"op": "get", **fields}, reads.append, patience=5)
-            world.timeline.run(0.0005)
-        world.timeline.run(0.3)
-        if replies["write"].get("touched", replies["write"]["ok"]):
-            assert [reply["values"] for reply in reads] == [[b"v"]] * 12
+    fields = {"ks": "bank", "key": b"k"}
+    rev = client.put(b"k", b"v", ttl_ms=1000).rev
+    world.timeline.run(client.get(b"k", with_ttl=True).ttl_ms / 1000 - 0.07)
+    # The read is confirmed 30 ms after the expiry. The write is proposed before the expiry and commits after the read.
+    world.rule([(leader, other) for other in world.names if other != leader], BadLine(delay=0.1))
+    reader.ask({"op": "get", "with_ttl": True, **fields}, lambda reply: replies.update(read=reply), patience=5)
+    world.timeline.run(0.05)
+    writer.ask(
+        {**write, **fields, "rev": rev, "ttl_ms": HOUR_MS}, lambda reply: replies.update(write=reply), patience=5
+    )
+    world.timeline.run(1)
+    assert replies["write"].get("touched", replies["write"]["ok"])
+    assert replies["read"]["values"] == [b"v"]
 
 
 @pytest.mark.parametrize("keyspace", ["default", "bank"])

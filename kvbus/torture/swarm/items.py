@@ -140,7 +140,7 @@ class Items:
         first_ms, second_ms = (short_ms, _DAY_MS) if extends else (_DAY_MS, short_ms)
 
         def touch(reply: Fields | None) -> None:
-            quorum = self._quorum() if self._rng.random() < 2 / 3 else {}
+            quorum: Fields = self._quorum() if self._rng.random() < 2 / 3 else {}
             fields = {"op": "touch", "key": key.encode(), "ttl_ms": second_ms, **quorum}
             if reply is not None and "rev" in reply:
                 fields["rev"] = reply["rev"]
