@@ -131,7 +131,7 @@ class DataDirectory:
             self._log("peers_not_remembered", {"reason": str(error)})
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
-        """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.keep_modes`."""
+        """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.record_modes`."""
         self.identity = self._identity_file.record_modes(self.identity, modes, has_keys)
 
     def save_lease(self, assembly: Assembly) -> None:

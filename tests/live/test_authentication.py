@@ -124,10 +124,10 @@ def test_revoked_key_is_rejected_promptly(locked: TemporaryCluster) -> None:
         guest.put(b"auth/guest", b"1")
         (keys / "clients.toml").write_text(before[: before.index("\n[guest]")])
         withdrawn_at = monotonic()
-        with pytest.raises(Unauthorized, match=r"not known|withdrawn"):
+        with pytest.raises(Unauthorized, match=r"does not know|withdrawn"):
             wait_until(lambda: not guest.put(b"auth/guest", b"2"))
         assert monotonic() - withdrawn_at < SOON_SECONDS
-    told = pytest.raises(Unauthorized, match=r"not known|withdrawn")
+    told = pytest.raises(Unauthorized, match=r"does not know|withdrawn")
     with Client(locked.nodes["n1"].client, key=path) as guest, told:
         wait_until(lambda: not guest.get(b"auth/guest"))
 

@@ -51,7 +51,7 @@ def names_with_one_hash() -> tuple[str, str]:
     [
         ("cp", {"mode": "ap"}, "has mode cp"),
         ("ap", {"mode": "cp"}, "has mode ap"),
-        ("cp", {"w": 3}, "leave out w"),
+        ("cp", {"w": 3}, "omit w"),
     ],
 )
 def test_request_that_conflicts_with_a_concurrently_added_keyspace_is_rejected(mode, late, message):

@@ -39,7 +39,7 @@ def assert_each_can_be_spared(world: World, value: bytes) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("end", ["taker", "giver"])
+@pytest.mark.parametrize("end", ["target", "source"])
 def test_move_finishes_when_source_or_target_is_force_removed_during_takeover(end: str, seed: int) -> None:
     world = changed_before(4, seed)
     world.join("n5")

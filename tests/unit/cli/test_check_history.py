@@ -140,6 +140,7 @@ def test_checkers_do_not_import_the_store() -> None:
     assert [name for name in ours if not name.startswith("kvbus.testing")] == [
         "kvbus",
         "kvbus.errors",
+        "kvbus.system",
         "kvbus.system.text_files",
     ]
     assert [name for name in modules if name in ("asyncio", "pytest", "zmq")] == []

@@ -99,7 +99,7 @@ def test_a_write_costs_the_same_however_many_unrelated_watches_wait(unrelated):
 
 
 def test_unrelated_writes_that_overflow_the_change_log_do_not_lose_a_position(monkeypatch):
-    monkeypatch.setattr("kvbus.core.change_log._MOST_KEYS", 4)
+    monkeypatch.setattr("kvbus.core.change_log._MAX_KEYS", 4)
     node = Node()
     call = node.watch(prefix=b"job/")
     for number in range(10):
@@ -109,7 +109,7 @@ def test_unrelated_writes_that_overflow_the_change_log_do_not_lose_a_position(mo
 
 
 def test_a_watch_reports_lost_if_one_step_overflows_the_change_log(monkeypatch):
-    monkeypatch.setattr("kvbus.core.change_log._MOST_KEYS", 4)
+    monkeypatch.setattr("kvbus.core.change_log._MAX_KEYS", 4)
     node = Node()
     call = node.watch(prefix=b"job/")
     assert node.put(b"job/1", b"a", b"b", b"c", b"d") == [call]

@@ -17,8 +17,8 @@ from tests.live.command_server import environment
 POOL = """
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-from kvbus.system.child_process import import_nothing_from_here
-import_nothing_from_here()
+from kvbus.system.child_process import exclude_cwd_from_child_imports
+exclude_cwd_from_child_imports()
 with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
     print(pool.submit(abs, -7).result())
 """
