@@ -1,4 +1,4 @@
-"""The Grafana dashboards. ``make dashboards`` writes them as JSON files to ``grafana/dashboards/``."""
+"""The Grafana dashboards. ``python -m grafana.dashboards`` writes them as JSON files to ``grafana/dashboards/``."""
 
 from __future__ import annotations
 

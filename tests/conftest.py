@@ -10,9 +10,12 @@ import gc
 import os
 import random
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from tests.tiers import tier_of
 
 IN_CI = os.environ.get("KVBUS_CI") == "1"
 _SEED_OPTION = "hypothesis_seed"
@@ -25,6 +28,18 @@ settings.register_profile(
     "ci", deadline=None, print_blob=True, max_examples=_EXAMPLES, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("ci" if IN_CI else "home")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=("quick", "rest"), help="Run only the test files of one tier (tests/tiers.py).")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip the files of the other tier without importing them."""
+    tier = config.getoption("tier")
+    if tier and collection_path.match("test_*.py"):
+        return tier_of(collection_path.relative_to(Path(__file__).parent).as_posix()) != tier or None
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -23,7 +23,7 @@ from tests.live.ports import free_base_port
 from tests.live.wire_socket import WireSocket, code_of
 
 KEYS_VARIABLE = "KVBUS_TEST_KEYS"
-"""The variable that names a credentials directory for the clusters under test (``make locked``)."""
+"""The variable that names a credentials directory for the clusters under test (``make test-long``)."""
 _PATIENCE_SECONDS = 30.0
 _SAYING_SECONDS = 5.0
 # Bypass proxies, which cannot reach this machine's loopback interface.

@@ -52,7 +52,7 @@ def inspect_segment(file: ReadFile, name: str, *, limit: int, keys: bool) -> Ins
 def _blank(file: ReadFile) -> Inspection:
     fields: dict[str, Cell] = {
         "records": 0,
-        "holds": "only zeros: a spare for the next segment, if this is the last log file",
+        "holds": "only zeros: a spare for the next segment, if it is the last one",
     }
     return Inspection(kind="log segment", version=VERSION, size_bytes=file.size, fields=fields, listings=(), damage=())
 

@@ -18,7 +18,7 @@ def need_kubernetes(module: str = "kubernetes.client") -> Any:
     try:
         return import_module(module)
     except ModuleNotFoundError:
-        pytest.skip("there is no Kubernetes client: make kubernetes")
+        pytest.skip("there is no Kubernetes client: python .ci/packages.py kubernetes")
 
 
 def provider(server: FakeKubernetes, name: str = "kvbus") -> KubernetesProvider:

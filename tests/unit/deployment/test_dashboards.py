@@ -23,7 +23,7 @@ def promtool(*arguments: str) -> None:
 
 def test_dashboards_match_their_generator() -> None:
     made = {path.name: path.read_text(encoding="utf-8") for path in dashboards.FOLDER.glob("*.json")}
-    assert made == dashboards.files(), "run make dashboards"
+    assert made == dashboards.files(), "run python -m grafana.dashboards"
 
 
 def test_states_are_shown_by_their_names() -> None:

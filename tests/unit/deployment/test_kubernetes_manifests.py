@@ -25,7 +25,7 @@ def validator() -> Any:
     try:
         return import_module("kubernetes_validate")
     except ModuleNotFoundError:
-        pytest.skip("there is no kubernetes-validate: make kubernetes")
+        pytest.skip("there is no kubernetes-validate: python .ci/packages.py kubernetes")
 
 
 def documents() -> list[dict[str, Any]]:

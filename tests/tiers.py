@@ -1,0 +1,39 @@
+"""Divides the test files between ``make test`` (the tier ``quick``) and ``make test-all`` (the tier ``rest``).
+
+The quick tier must finish within three minutes on two cores, and must pass on a busy machine.
+"""
+
+_QUICK_FOLDERS = ("unit/", "conformance/", "tidy/")
+# These files of the quick folders take several seconds each.
+_HEAVY = (
+    "unit/ap/test_version_histories.py",
+    "unit/deployment/test_kubernetes_manifests.py",
+    "unit/runtime/test_standard_error.py",
+    "unit/storage/test_lsm_crash.py",
+    "unit/storage/test_lsm_model.py",
+    "unit/storage/test_memory_engine.py",
+    "unit/storage/test_row_cache.py",
+    "unit/testing/test_linearizability_search.py",
+)
+# Short simulations of the main mechanisms, and smoke tests of both modes on real processes.
+_SAMPLES = (
+    "sim/test_anti_entropy.py",
+    "sim/test_cp.py",
+    "sim/test_feature_gate.py",
+    "sim/test_growth.py",
+    "sim/test_quorums.py",
+    "sim/test_raft_faults.py",
+    "sim/test_scans.py",
+    "sim/test_sloppy_quorum.py",
+    "sim/test_ttl.py",
+    "sim/test_versions.py",
+    "live/test_clients.py",
+    "live/test_first_session.py",
+    "live/test_pages.py",
+)
+
+
+def tier_of(path: str) -> str:
+    """Return the tier of a test file, given its path below ``tests/``."""
+    is_quick = path in _SAMPLES or (path.startswith(_QUICK_FOLDERS) and path not in _HEAVY)
+    return "quick" if is_quick else "rest"
