@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from kvbus.core.faults.link_rules import OPERATIONS
+from kvbus.core.operations import in_scope
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest
 from kvbus.runtime.transport.faults import LinkFaults
-from kvbus.wire.fault_requests import FIELDS
 
 NAMES = ("n1", "n2", "n3")
 N1, N2, N3 = (NodeIndex(number) for number in range(3))
@@ -190,4 +190,4 @@ def test_invalid_field_is_rejected_with_the_fix_and_changes_nothing(
 
 
 def test_state_machine_and_protocol_define_the_same_operations() -> None:
-    assert sorted(OPERATIONS) == sorted(FIELDS)
+    assert sorted(OPERATIONS) == sorted(in_scope("fault"))
