@@ -148,6 +148,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes
         epoch=topology.epoch,
         agreement=config.agreement(),
         copy_of=identity.copy_of,
+        rebuilt_in=identity.rebuilt_in,
         former_ids=identity.former_ids,
         features=(*FEATURES, *mode_features(modes)),
     )

@@ -66,6 +66,8 @@ class NodeIdentity:
         filling: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
             node.
+        rebuilt_in: The incarnation in which the last rebuild finished. It is 0 if there was none, and a copied
+            directory resets it.
     """
 
     cluster: str
@@ -80,6 +82,7 @@ class NodeIdentity:
     joined: bool = False
     filling: bool = False
     copy_of: int = 0
+    rebuilt_in: int = 0
     former_ids: tuple[str, ...] = ()
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -97,6 +100,7 @@ class NodeIdentity:
             joined=handshake.joined,
             filling=handshake.filling,
             copy_of=handshake.copy_of,
+            rebuilt_in=handshake.rebuilt_in,
             former_ids=handshake.former_ids,
         )
 
@@ -171,6 +175,7 @@ class IdentityFile:
                 incarnation=max(started.incarnation, least),
                 hold_floor=None,
                 copy_of=identity.copy_of or identity.incarnation,
+                rebuilt_in=0,
             )
         quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
         if started.incarnation - quarter_minutes == _MAX_AHEAD:
@@ -245,6 +250,7 @@ class IdentityFile:
             "joined": identity.joined,
             **({"filling": True} if identity.filling else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
+            **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
@@ -278,6 +284,7 @@ class IdentityFile:
                 joined=bool(fields.get("joined", True)),
                 filling=bool(fields.get("filling", False)),
                 copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
+                rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
                 former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},

@@ -55,6 +55,7 @@ class Handshake:
         known: The data directory id, highest incarnation and latest features of each peer.
         joined: Whether a peer has ever accepted this node with its current data directory.
         filling: Whether this node has been notified that it lost data and has not finished rebuilding.
+        rebuilt_in: The incarnation in which this node last finished rebuilding, or 0.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
             restored backup even if no directory from the time of the backup remains.
     """
@@ -82,14 +83,16 @@ class Handshake:
         # peer accepts the node.
         self.copy_of = own.copy_of
         self.former_ids = own.former_ids
-        self._was_rebuilt = False
+        self.rebuilt_in = own.rebuilt_in
         # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
 
     @property
     def own(self) -> Hello:
         """This node's own hello."""
-        return replace(self._own, joined=self.joined, epoch=self._epoch, former_ids=self.former_ids)
+        return replace(
+            self._own, joined=self.joined, epoch=self._epoch, former_ids=self.former_ids, rebuilt_in=self.rebuilt_in
+        )
 
     @property
     def _epoch(self) -> int:
@@ -173,8 +176,8 @@ class Handshake:
                 f"{hello.name} is an older start of a node that has restarted since; stop the older process",
                 fences=True,
             )
-        is_new_start = known is not None and known.incarnation < hello.incarnation
-        if known is not None and is_new_start:
+        # A rebuild that finished after the last start that this node has seen covers every loss that it can detect.
+        if known is not None and hello.rebuilt_in <= known.incarnation < hello.incarnation:
             is_old_copy = 0 < hello.copy_of < known.incarnation
             if known.node_id != hello.node_id or not hello.joined or is_old_copy:
                 self._replaced[hello.name] = hello.incarnation
@@ -193,14 +196,14 @@ class Handshake:
 
         ``fills`` means that, according to the peer, this node's data directory replaces another one.
         """
-        fills = fills and not self._was_rebuilt
+        fills = fills and self.rebuilt_in != self._own.incarnation
         is_new = not self.joined or self.copy_of > 0 or (fills and not self.filling)
         self.joined, self.copy_of, self.filling = True, 0, self.filling or fills
         return is_new
 
     def mark_rebuilt(self) -> None:
         """Record that the rebuild is complete. Peers keep requesting a rebuild until this node restarts."""
-        self.filling, self._was_rebuilt = False, True
+        self.filling, self.rebuilt_in = False, self._own.incarnation
 
     def needs_rebuild(self, hello: Hello) -> bool:
         """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""

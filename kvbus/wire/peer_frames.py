@@ -81,6 +81,8 @@ class Hello:
     """Whether a peer has ever accepted the sender with its current data directory."""
     copy_of: int = 0
     """If the sender's data directory is a copy, the last incarnation recorded in that copy. Otherwise 0."""
+    rebuilt_in: int = 0
+    """The incarnation in which the sender last finished rebuilding its data directory, or 0 if it never has."""
     to: str = ""
     """The name of the intended receiver, or empty if the sender does not specify one."""
     knows: str = ""
@@ -111,8 +113,8 @@ def decode_hello(frame: bytes) -> Hello:
         raise PeerProtocolError(f"hello is not a CBOR map: {error}") from error
     numbers: dict[str, int] = {}
     texts: dict[str, str] = {}
-    for name in ("version", "incarnation", "epoch", "copy_of"):
-        value = fields.get(name, 0 if name == "copy_of" else None)
+    for name in ("version", "incarnation", "epoch", "copy_of", "rebuilt_in"):
+        value = fields.get(name, 0 if name in ("copy_of", "rebuilt_in") else None)
         if type(value) is not int or value < 0:
             raise PeerProtocolError(f"hello: {name} must be an unsigned integer")
         numbers[name] = value
@@ -140,6 +142,7 @@ def decode_hello(frame: bytes) -> Hello:
         agreement=texts["agreement"],
         joined=joined,
         copy_of=numbers["copy_of"],
+        rebuilt_in=numbers["rebuilt_in"],
         to=to,
         knows=knows,
         former_ids=tuple(cast("list[str]", former_ids)),

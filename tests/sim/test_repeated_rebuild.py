@@ -1,0 +1,49 @@
+"""A member that missed the replacement of a data directory does not make the node rebuild a second time."""
+
+from copy import deepcopy
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+from tests.sim.test_rebuilding import replace_disk, wait_until_ready, write
+
+
+def rebuilt_during_an_outage(mode):
+    """Return a cluster in which a node was rebuilt and restarted while a member without replicas was down."""
+    world = World(7, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=2, raft_groups=1)
+    world.settle()
+    write(world, "default")
+    owners = [world.name_of(node) for row in world.topology.owners for node in row]
+    rebuilt, absent = owners[0], next(name for name in world.members() if name not in owners)
+    world.kill(absent)
+    replace_disk(world, rebuilt)
+    wait_until_ready(world, rebuilt)
+    world.kill(rebuilt)
+    world.start(rebuilt)
+    wait_until_ready(world, rebuilt)
+    return world, rebuilt, absent
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_rebuilt_node_keeps_its_data_when_the_absent_member_returns(mode):
+    world, rebuilt, absent = rebuilt_during_an_outage(mode)
+    node = world.processes[rebuilt].node
+    world.start(absent)
+    lacked_data = []
+    world.timeline.run(5, until=lambda: lacked_data.append(node.lacks_data()))
+    assert world.is_linked()
+    assert not any(lacked_data)
+
+
+def test_backup_of_a_rebuilt_node_is_rebuilt_again():
+    world, rebuilt, absent = rebuilt_during_an_outage("ap")
+    # Only the absent member is left to notice that the directory has changed.
+    for name in world.members():
+        world.kill(name)
+    disk = deepcopy(world.processes[rebuilt].disk)
+    disk.stamped = "restored"
+    replace_disk(world, rebuilt, disk)
+    world.start(absent)
+    world.timeline.run(5)
+    assert world.processes[rebuilt].node.lacks_data()
