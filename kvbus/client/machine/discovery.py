@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.routing import RoutingTable
-from kvbus.client.replies import MalformedReply, Outcome
+from kvbus.client.replies import Fields, MalformedReply, Outcome
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unauthorized, UnknownOp
 
@@ -64,11 +64,24 @@ class TopologyDiscovery:
         """Update the routing table from a reply, or schedule a retry after a transient error."""
         self._asking = False
         if isinstance(outcome, Mapping):
-            try:
-                table = RoutingTable.from_reply(outcome)
-            except MalformedReply:
-                return  # Ignore an unusable topology. Any node can serve any key.
-            if self.table is None or table.epoch >= self.table.epoch:
-                self.table = self.fresh = table
+            self._update(outcome)
         elif not isinstance(outcome, UnknownOp | Unauthorized):
             self._wanted = True
+
+    def observe(self, outcome: Outcome) -> None:
+        """Update the routing table from any topology reply that has a newer epoch, even if the caller requested it.
+
+        The next refresh may come too late, because the nodes that the client knows may have left by then.
+        """
+        if self.table is not None and isinstance(outcome, Mapping):
+            epoch = outcome.get("epoch")
+            if isinstance(epoch, int) and epoch > self.table.epoch:
+                self._update(outcome)
+
+    def _update(self, reply: Fields) -> None:
+        try:
+            table = RoutingTable.from_reply(reply)
+        except MalformedReply:
+            return  # Ignore an unusable topology. Any node can serve any key.
+        if self.table is None or table.epoch >= self.table.epoch:
+            self.table = self.fresh = table

@@ -210,6 +210,8 @@ class ClientMachine:
             found = outcomes(operations[0].kind, count, count > 1, reply)
         except MalformedReply as error:
             found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
+        if operations[0].kind == "topology" and self._discovery is not None:
+            self._discovery.observe(found[0])
         refused_whole = reply.get("ok") is not True
         again: list[Operation] = []
         for operation, outcome in zip(operations, found, strict=True):
