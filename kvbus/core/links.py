@@ -140,12 +140,12 @@ class Links:
 
         Writes to a node that no peer accepts would never be replicated.
         """
-        if not self._was_accepted:
-            self.rejected_reason = reason
+        if not (self._was_accepted or self._has_left):
+            self.rejected_reason = f"no other member has accepted this node: {reason}"
 
     def left(self) -> None:
         """Record that this node has left the cluster. It rejects all clients from now on."""
-        self.rejected_reason, self._has_left = "it is no longer a member of the cluster", True
+        self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
 
     def reachable(self) -> int:
         """Return a bit mask of the nodes that frames can be sent to. It always includes this node."""

@@ -255,7 +255,7 @@ class Node:
         if self.stopping:
             reasons["stopping"] = "the node is stopping"
         if self.links.rejected_reason:
-            reasons["not_accepted"] = f"no other member has accepted this node: {self.links.rejected_reason}"
+            reasons["not_accepted"] = self.links.rejected_reason
         if not self._readiness.has_current_topology():
             reasons["outdated_topology"] = (
                 "the node's topology may be outdated; if this lasts, start the members that are down, and check this "
@@ -334,9 +334,7 @@ class Node:
 
     def _reject_requests(self, tick: Tick, out: Effects) -> None:
         reason = "the node is stopping" if self.stopping else "the node is leaving the cluster"
-        if self.links.rejected_reason:
-            reason = f"no other member has accepted this node ({self.links.rejected_reason})"
-        error = ShuttingDown(f"{reason}; try another node")
+        error = ShuttingDown(f"{self.links.rejected_reason or reason}; try another node")
         for columns in tick.requests:
             _reject_columns(columns, error, out)
         for scan in tick.scans:

@@ -251,6 +251,8 @@ class Engine(Protocol):
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Remove all keys in a range, and commit. This takes time in proportion to the data in memory.
 
+        The removal is as durable as any other commit, so it need not be fsynced unless ``sync`` is ``"batch"``.
+
         Args:
             start: The inclusive lower bound.
             end: The exclusive upper bound.

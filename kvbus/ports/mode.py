@@ -62,7 +62,7 @@ class ModeContext:
     limits: Limits
     metrics: Metrics
     incarnation: int
-    """A number below 2^24 that increases at every start. A new data directory takes it from the wall clock."""
+    """A number below 2^26 that increases at every start. A new data directory takes it from the wall clock."""
     hold_floor: int | None
     """The value that ``Mode.hand_over`` returned at the last clean stop, or None after an unclean stop.
 

@@ -42,7 +42,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the ``kvbus`` marker."""
     config.addinivalue_line(
-        "markers", "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False): configure kvbus_cluster"
+        "markers",
+        "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0): configure kvbus_cluster",
     )
 
 

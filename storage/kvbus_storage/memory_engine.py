@@ -152,7 +152,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return View(self._log.applied_lsn, [self._table.copy()], Levels(), FilterStats())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Delete all keys with ``start <= key < end``, immediately and durably."""
+        """Delete all keys with ``start <= key < end``, and commit. The ``sync`` setting decides when to fsync."""
         self._log.check_writable()
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)

@@ -162,7 +162,7 @@ class Watches:
     def _refusal(self, is_stopping: bool) -> ClientError | None:
         """Return an error if this node may miss changes, and None otherwise."""
         if is_stopping:
-            return ShuttingDown("the node is stopping or has not been accepted by the other members; try another node")
+            return ShuttingDown("the node is stopping, has left the cluster or has not been accepted; try another node")
         if self._engine.read_only:
             return ReadOnly("the node's disk is full, so it does not receive writes; try another node")
         return None

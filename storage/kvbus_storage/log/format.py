@@ -213,7 +213,7 @@ def _record_crc(segment: int, offset: int, head: bytes, payload: bytes) -> int:
 
 def _checked_body(data: bytes, magic: bytes, size: int) -> bytes:
     if len(data) < _FRONT.size + size:
-        raise FormatError("cut short")
+        raise FormatError("is cut short")
     found, crc = _FRONT.unpack_from(data)
     body = data[_FRONT.size : _FRONT.size + size]
     if found != magic or crc != extend(0, body):

@@ -132,7 +132,7 @@ def read_base(disk: Disk) -> int:
     except FileNotFoundError:
         return 1
     except FormatError as error:
-        raise CorruptionError(f"the log base is {error}; {_FIX}", BASE_NAME, 0) from error
+        raise CorruptionError(f"the log base {error}; {_FIX}", BASE_NAME, 0) from error
     except VersionError as error:
         raise _version_error(BASE_NAME, error) from error
 

@@ -112,7 +112,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return RocksSnapshot(self._log.applied_lsn, dict(self._log.changes), self._database.view())
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
-        """Delete all keys with ``start <= key < end``, immediately and durably."""
+        """Delete all keys with ``start <= key < end``, and commit. The ``sync`` setting decides when to fsync."""
         return self._log.drop(start, end)
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:

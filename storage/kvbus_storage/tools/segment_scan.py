@@ -94,7 +94,7 @@ class SegmentScan:
         try:
             header = decode_header(data)
         except FormatError as error:
-            self.damage.append(Damage(0, f"the segment's header {_verb(str(error))}"))
+            self.damage.append(Damage(0, f"the segment's header {error}"))
             return None
         if header.segment != self.number:
             self.damage.append(Damage(0, f"the header belongs to segment {header.segment}"))
@@ -163,7 +163,3 @@ def _find_magic(file: ReadFile, offset: int, limit: int) -> int | None:
             return None
         offset += len(window) - len(RECORD_MAGIC) + 1
     return None
-
-
-def _verb(problem: str) -> str:
-    return f"is {problem}" if problem == "cut short" else problem

@@ -11,6 +11,10 @@ from kvbus_modes.cp.frames import WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 
 _SCAN_BYTES = 1 << 20
+_CORRUPT_ADVICE = (
+    "the replica is rebuilt automatically if another one is intact and all members are up, so retry later; "
+    "if no replica is intact, restore a backup"
+)
 
 
 def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
@@ -31,7 +35,7 @@ def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[lis
         limit = int(request.expected[0] or b"1")
         return [_scan(engine, request.keys[0], request.values[0] or b"", limit, wall_ms, expired)], expired
     except CorruptionError as error:
-        return [Corrupt(f"{error}; start the node with an empty data directory")] * len(request.keys), []
+        return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
 
 
 def _scan(

@@ -1,0 +1,22 @@
+"""The errors of a former member and of a corrupt CP replica name the actual cause and a safe remedy."""
+
+from kvbus_modes.cp.frames import GroupRequest
+from kvbus_modes.cp.requests.leader_reads import read_local
+from tests.sim.test_cp import Damaged
+from tests.sim.test_members import ask, end_moves, refusal, world_of
+
+
+def test_former_member_reports_that_it_has_left():
+    world = world_of(4, 0)
+    assert ask(world, "n1", "admin.leave", name="n2")["ok"]
+    end_moves(world)
+    world.timeline.run(2)
+    reason = "this node is no longer a member of the cluster"
+    assert refusal(ask(world, "n2", "get", key=b"k")) == ("shutting_down", f"{reason}; try another node")
+    assert world.processes["n2"].node.unready_reasons()["not_accepted"] == reason
+
+
+def test_corrupt_cp_read_does_not_advise_discarding_what_may_be_the_last_replica():
+    (error,), _ = read_local(Damaged(None), GroupRequest("get", 0, 0, [b"k"], [None], [None], 1000), 0)
+    assert "rebuilt automatically" in str(error)
+    assert "empty data directory" not in str(error)
