@@ -113,7 +113,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
             *("cluster", "leader_dc", "keyspaces", "features"),
         ),
     ),
-    "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "preview")),
+    "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "cancel", "preview")),
     "admin.weigh": OperationSpec("membership", "admin", ("name", "weight", "preview")),
     # This operation also accepts the settings that belong to a feature.
     "admin.keyspace": OperationSpec("membership", "admin", ("name", "mode", "r", "w", "availability", "conflicts")),

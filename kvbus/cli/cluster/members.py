@@ -76,6 +76,9 @@ def leave(
     force: Annotated[
         bool, typer.Option("--force", help="With --lost, proceed even if acknowledged writes may be lost.")
     ] = False,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Cancel a decommission in progress, so that the node stays a member.")
+    ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
     folder: FolderOption = None,
@@ -84,18 +87,24 @@ def leave(
 ) -> None:
     """Decommission a node: move its data to the other nodes and remove it from the cluster.
 
-    Interrupting the command does not cancel the rebalancing.
+    Interrupting the command does not cancel the decommission, but --cancel does.
     """
     name = name.replace(" ", "")
     fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
     with report_errors(output):
+        if cancel:
+            if lost or force or "," in name:
+                raise ConfigError("--cancel takes one name and cannot undo a force-removal; omit --lost and --force")
+            _cancel_leave(name, preview, timeout, folder, connect, output)
+            return
         if not lost and (force or "," in name):
             raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
         # A user who interrupted the wait may repeat the command after rebalancing has finished.
+        epoch = None
         if _has_left(folder, connect, name):
             if preview:
                 raise ConfigError(f"{name} has already left")
-        elif not _request_change(folder, connect, "leave", fields, preview, output):
+        elif not (epoch := _request_change(folder, connect, "leave", fields, preview, output)):
             return
         elif away := ",".join(
             each for each in _unavailable_members(folder, connect) if not lost or each not in name.split(",")
@@ -104,7 +113,7 @@ def leave(
                 f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {away} --lost"
             )
         with _report_on_interrupt(f"decommissioning of {name} continues"):
-            moved = _wait_for_rebalancing(folder, connect, timeout, leaving=name)
+            moved = _wait_for_rebalancing(folder, connect, timeout, name, inf if lost or not epoch else epoch)
         is_gone = moved or _has_left(folder, connect, name)
         local = [_remove_local_node(folder, connect, each) for each in name.split(",")] if is_gone else []
         if output is Output.JSON:
@@ -119,6 +128,19 @@ def leave(
             say(f"{name} is leaving; its data is still moving to the other nodes; {_SEE}")
         if not is_gone:
             raise typer.Exit(EXIT_ERROR)
+
+
+def _cancel_leave(
+    name: str, preview: bool, timeout: float, folder: Path | None, connect: str | None, output: Output
+) -> None:
+    if not _request_change(folder, connect, "leave", {"name": name, "cancel": True}, preview, output):
+        return
+    with _report_on_interrupt(f"{name} stays a member, and rebalancing continues"):
+        moved = _wait_for_rebalancing(folder, connect, timeout)
+    if output is Output.JSON:
+        print_json({"name": name, "gone": False, "moved": moved})
+    else:
+        say(f"{name} stays a member" + ("" if moved else f"; rebalancing continues; {_SEE}"))
 
 
 def weight(
@@ -171,14 +193,14 @@ def _request_change(
     fields: Mapping[str, object],
     preview: bool,
     output: Output,
-) -> bool:
-    """Request a membership change, or only print its preview. Return whether the change was requested."""
+) -> int | None:
+    """Request a membership change and return the epoch in which it is in effect, or only print its preview."""
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
         fields = {**fields, "preview": preview}
         reply = link.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
         if preview:
             _print_preview(link, reply, output)
-    return not preview
+    return None if preview else cast("int", reply["epoch"])
 
 
 def _print_preview(link: Connection, reply: Mapping[str, object], output: Output) -> None:
@@ -193,10 +215,15 @@ def _print_preview(link: Connection, reply: Mapping[str, object], output: Output
         say(line)
 
 
-def _wait_for_rebalancing(folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None) -> bool:
-    """Wait until rebalancing has finished and ``leaving`` is no longer a member. Return False on timeout."""
+def _wait_for_rebalancing(
+    folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None, leaving_at: float = inf
+) -> bool:
+    """Wait until rebalancing has finished and ``leaving`` is no longer a member. Return False on timeout.
+
+    ``leaving_at`` is an epoch in which that member was being decommissioned.
+    """
     give_up = monotonic() + timeout
-    most, leaving_at = 0, inf
+    most = 0
     with waiting("moving", "replicas") as progress:
         while True:
             try:
@@ -218,7 +245,8 @@ def _wait_for_rebalancing(folder: Path | None, connect: str | None, timeout: flo
                     leaving_at = epoch
                 elif leaving in members and epoch > leaving_at:
                     raise ConfigError(
-                        f"{leaving} remains a member because another member was lost; add a node and try again"
+                        f"{leaving} remains a member because its decommission was cancelled, with --cancel or because "
+                        "another member was lost; in the second case, add a node and try again"
                     )
             if monotonic() > give_up:
                 return False

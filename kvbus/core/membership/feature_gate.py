@@ -56,6 +56,21 @@ class FeatureGate:
         if fixes:
             raise Unsupported(f"all members must be connected and support the feature {feature}; {'; '.join(fixes)}")
 
+    def require_announced(self, feature: str, document: Document) -> None:
+        """Check that every member of ``document`` announced ``feature`` in its latest hello, even if it is down now.
+
+        Raises:
+            Unsupported: A member does not support the feature, or has not connected since it was upgraded.
+        """
+        connected, down = self._peers(document)
+        fixes: list[str] = []
+        if outdated := self._lacking(feature, connected):
+            fixes.append(f"upgrade kvbus on {', '.join(outdated)}")
+        if unknown := self._lacking(feature, down):
+            fixes.append(f"upgrade and start, or force-remove, {', '.join(unknown)}")
+        if fixes:
+            raise Unsupported(f"all members must support the feature {feature}; {'; '.join(fixes)}")
+
     def require_mode(self, mode: str, installed: Collection[str], document: Document) -> None:
         """Check that every member is connected and has the third-party ``mode``. This node has the modes ``installed``.
 

@@ -38,10 +38,13 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
     return tuple(name for name, spec in OPERATIONS.items() if spec.feature == feature)
 
 
+CANCEL_LEAVE = "cancel_leave"
+
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
+    CANCEL_LEAVE: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

@@ -15,7 +15,7 @@ from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import MODE_PREFIX, gated_settings, how_to_get
+from kvbus.core.membership.features import CANCEL_LEAVE, MODE_PREFIX, gated_settings, how_to_get
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
@@ -85,6 +85,12 @@ class ChangeRequests:
             return partial(self._join, member, _text(fields, "voter"), _features(fields))
         if op == "admin.weigh":
             return partial(changes.set_weight, name=name, weight=_weight(fields))
+        if type(cancels := fields.get("cancel", False)) is not bool:
+            raise BadRequest("cancel must be true or false")
+        if cancels:
+            if fields.get("lost") or fields.get("force"):
+                raise BadRequest("a force-removal cannot be cancelled; omit lost and force")
+            return partial(self._gated, CANCEL_LEAVE, partial(changes.cancel_decommission, name=name))
         return partial(changes.force_remove_members if fields.get("lost") is True else changes.decommission, name=name)
 
     def with_served_modes(self, document: Document) -> Document:
@@ -103,6 +109,13 @@ class ChangeRequests:
         """
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
+
+    def _gated(self, feature: str, change: ChangeFunction, document: Document) -> Document:
+        """Apply a change that every member must support."""
+        after = change(document)
+        if after is not document and feature not in document.features:
+            self._gate.require_announced(feature, document)
+        return after
 
     def _check_joining_config(self, fields: Mapping[str, object]) -> None:
         """Reject a joining node whose configuration differs. Most differences would also fail the peer handshake."""

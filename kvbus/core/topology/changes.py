@@ -8,6 +8,7 @@ change.
 ``add_member``             Adds a member that owns nothing yet, or updates the addresses of an existing member.
 ``set_weight``             Changes a member's share of the replicas.
 ``decommission``           Starts to move all replicas off a member.
+``cancel_decommission``    Keeps a member that is being decommissioned, and gives it its share of replicas again.
 ``force_remove_members``   Removes members that will not return. Their replicas start empty on other nodes.
 ``transfer_ownership``     Makes a target node the owner of the partitions that it has copied in advance.
 ``finish_moves``           Records that a target node has all data of the previous owners.
@@ -15,8 +16,9 @@ change.
 ``set_keyspace``           Adds a keyspace or changes its settings.
 =========================  ====================================================================================
 
-Operators request the first four changes, which set a new intended placement (``goal``). The nodes concerned propose the
-next three when they are ready. An interrupted rebalance therefore waits, and resumes when its nodes are running again.
+Operators request the changes that set a new intended placement (``goal``). The nodes concerned propose
+``transfer_ownership``, ``finish_moves`` and ``finish_decommission`` when they are ready. An interrupted rebalance
+therefore waits, and resumes when its nodes are running again.
 """
 
 from __future__ import annotations
@@ -89,6 +91,23 @@ def decommission(document: Document, name: str) -> Document:
         return document
     after = _with_new_goal(document, document.with_entry(node, replace(entry, is_leaving=True)))
     return _require_replication_factor(document, after, f"without {name}", "add a node first")
+
+
+def cancel_decommission(document: Document, name: str) -> Document:
+    """Keep a member that is being decommissioned.
+
+    Raises:
+        BadRequest: The member does not exist or has already left.
+    """
+    if document.named(name) is None and any(entry.member.name == name for entry in document.entries):
+        raise BadRequest(f"{name} has already left; to use it again, let it join with an empty data directory")
+    node = _member(document, name)
+    entry = document.entries[node]
+    if not entry.is_leaving:
+        return document
+    # The new goal starts from the current owners. The old goal would cause needless moves, because it omits the member.
+    current = tuple(tuple(each for each in row if not document.entries[each].is_gone) for row in document.owners)
+    return _with_new_goal(replace(document, goal=current), document.with_entry(node, replace(entry, is_leaving=False)))
 
 
 def force_remove_members(document: Document, name: str) -> Document:
