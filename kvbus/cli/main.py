@@ -92,6 +92,7 @@ _add_panel(
         "keygen": (keygen.keygen, "Create or rotate credentials."),
         "leave": (members.leave, "Decommission or force-remove a node."),
         "weight": (members.weight, "Change a node's share of the data."),
+        "replicas": (members.replicas, "Raise the replication factor or add a data centre."),
         "autoscale": (autoscale.autoscale, "Add and remove nodes as the load changes."),
         "keyspace": (keyspace.app, "Add a keyspace or change its settings."),
     },

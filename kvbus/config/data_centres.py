@@ -81,6 +81,11 @@ def expand_dc_names(sides: str, dcs: Mapping[str, str]) -> str:
     return "".join(nodes.get(part.strip(), part) for part in re.split(r"(->|[|,])", sides))
 
 
+def critical_dcs(votes: Counter[str]) -> list[str]:
+    """Return the data centres whose loss leaves no majority. ``votes`` counts each one's replicas and witnesses."""
+    return sorted(dc for dc, share in votes.items() if 2 * share >= votes.total())
+
+
 def least_populated_dc(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
     """Return the data centre for the next node, which is the one with the fewest nodes per replica.
 

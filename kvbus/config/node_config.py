@@ -70,6 +70,8 @@ class NodeConfig:
     """The keyspaces as the file defines them, before the cluster's later additions and changes were applied."""
     founders: tuple[Member, ...] = ()
     """The cluster's initial members, if they differ from ``members``."""
+    founding_replicas: int | Mapping[str, int] | None = None
+    """The cluster's initial replication factor, if it differs from ``replicas``."""
 
     def with_topology(self, document: Document) -> NodeConfig:
         """Return this configuration with the cluster's topology document applied.
@@ -91,20 +93,22 @@ class NodeConfig:
             partitions=len(document.owners),
             raft_groups=document.raft_groups,
             replicas=document.replicas,
+            founding_replicas=document.founding_replicas,
         )
 
     def agreement(self) -> str:
         """Return the digest (SHA-256, hex) of the settings that all members must share.
 
-        These are the initial members, partitions, replicas, Raft groups, and the keyspaces' names and modes.
+        These are the initial members and replicas, the partitions, the Raft groups, and the keyspaces' names and modes.
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
+        replicas = self.founding_replicas or self.replicas
         agreed = {
             "members": sorted(
                 [m.name, m.client, m.peer, m.gossip, m.dc, m.rack, m.weight, *["witness"] * m.witness] for m in founders
             ),
             "partitions": self.partitions,
-            "replicas": self.replicas if isinstance(self.replicas, int) else dict(self.replicas),
+            "replicas": replicas if isinstance(replicas, int) else dict(replicas),
             "keyspaces": sorted([keyspace.name, keyspace.mode] for keyspace in keyspaces.values()),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
         }

@@ -59,11 +59,13 @@ def ignored_settings(
 
 def _cluster(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     defaults = ClusterSection()
-    in_effect = {"partitions": len(document.owners), "replicas": document.replicas, "raft_groups": document.raft_groups}
-    for key, value in in_effect.items():
+    for key, value in (("partitions", len(document.owners)), ("raft_groups", document.raft_groups)):
         # A node that joins may omit these settings.
         original = getattr(defaults, key) if config.join else value
         yield _Setting(f"[cluster] {key}", getattr(config, key), value, original, _FIXED)
+    original = defaults.replicas if config.join else document.founding_replicas or document.replicas
+    advice = "restore it; raise it with kvbus replicas, or move to a new cluster with kvbus dump and kvbus load"
+    yield _Setting("[cluster] replicas", config.replicas, document.replicas, original, advice)
 
 
 def _members(config: NodeConfig, document: Document) -> Iterator[_Setting]:
@@ -101,9 +103,14 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
 
 
 def _membership(config: NodeConfig, document: Document) -> Iterator[str]:
-    """Warn about names that were added to ``initial_members`` or removed from it."""
+    """Warn about edits to the settings from which an empty data directory derives the first topology."""
     if config.join:
         return
+    if document.founding_replicas and config.replicas == document.replicas:
+        yield (
+            f"[cluster] replicas differs from the value that created the cluster, so the members would reject this "
+            f"node if its data directory were emptied; restore replicas = {_text(document.founding_replicas)}"
+        )
     known, listed = {entry.member.name for entry in document.entries}, [member.name for member in config.members]
     for name in listed:
         if name not in known:

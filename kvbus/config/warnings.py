@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from ipaddress import ip_address
 
+from kvbus.config.data_centres import critical_dcs
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
 from kvbus.core.membership.addresses import is_wildcard
@@ -97,7 +98,7 @@ def _critical_data_centres(config: NodeConfig) -> list[str]:
     if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:
         return []
     votes = Counter(config.replicas) + Counter(member.dc for member in config.members if member.witness)
-    needed = sorted(dc for dc, share in votes.items() if 2 * share >= votes.total())
+    needed = critical_dcs(votes)
     if not needed:
         return []
     way_out = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can break the tie"

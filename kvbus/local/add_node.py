@@ -131,7 +131,7 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
     nodes of the cluster, including those that are down.
     """
     beside = read_toml(Path(running[0].config))
-    dc = _next_dc(nodes)
+    dc = _next_dc(list(nodes))
     cluster = cast("Mapping[str, object]", beside.get("cluster", {}))
     shared = {key: value for key, value in cluster.items() if key not in ("initial_members", "join")}
     settings = {
@@ -145,10 +145,10 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
     return load_config(Path(node.config), os.environ)
 
 
-def _next_dc(nodes: Iterable[LocalNode]) -> str | None:
+def _next_dc(nodes: list[LocalNode]) -> str | None:
     """Return the data centre for a new node, or None if ``replicas`` is not set per data centre."""
     configs = [load_config(Path(node.config), os.environ) for node in nodes]
-    replicas = configs[0].replicas
+    replicas = (newest_document(nodes) or configs[0]).replicas
     if isinstance(replicas, int):
         return None
     members = [member for config in configs for member in config.members if member.name == config.name]

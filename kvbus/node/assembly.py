@@ -78,7 +78,8 @@ def layout(config: NodeConfig) -> str:
         f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
     )
     groups = f", {config.raft_groups} Raft groups" if config.raft_groups else ""
-    return f"members {places}, {config.partitions} partitions, replicas {config.replicas}{groups}"
+    replicas = config.founding_replicas or config.replicas
+    return f"members {places}, {config.partitions} partitions, replicas {replicas}{groups}"
 
 
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:

@@ -160,9 +160,9 @@ def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequen
 
 def topology_of(config: NodeConfig, document: Document | None) -> Topology:
     """Return the topology that ``document`` describes. Without a document, derive it from the configuration."""
-    founders = config.founders or config.members
+    founders, replicas = config.founders or config.members, config.founding_replicas or config.replicas
     topology = Topology.first(
-        members=founders, partitions=config.partitions, replicas=config.replicas, raft_groups=config.raft_groups,
+        members=founders, partitions=config.partitions, replicas=replicas, raft_groups=config.raft_groups,
         leader_dc=config.leader_dc,
     )  # fmt: skip
     if document is not None:

@@ -178,9 +178,9 @@ class World:
         fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
         if name in self.members():
             fields["dc"] = self.dcs()[name]
-        elif isinstance(self._config.replicas, Mapping):
+        elif isinstance(replicas := self.topology.replicas, Mapping):
             staying = (entry.member for entry in self.topology.state.entries if not (entry.is_leaving or entry.is_gone))
-            fields["dc"] = least_populated_dc((each.dc for each in staying if not each.witness), self._config.replicas)
+            fields["dc"] = least_populated_dc((each.dc for each in staying if not each.witness), replicas)
 
         def start(reply: Mapping[str, object]) -> None:
             document = decode_document(cast("bytes", reply["document"]))

@@ -1,10 +1,11 @@
-"""``kvbus cluster add``, ``kvbus leave`` and ``kvbus weight``: change the members and their weights.
+"""``kvbus cluster add``, ``leave``, ``weight`` and ``replicas``: change the members and the placement of the data.
 
 The cluster commits the change immediately. Rebalancing runs in the background, even if no command waits for it.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
@@ -16,10 +17,11 @@ import typer
 
 from kvbus.cli.cluster.local import FolderOption as LocalFolderOption
 from kvbus.cli.cluster.local import print_node_result
-from kvbus.cli.connection import Connection, cluster_location, connected, moving_replicas
+from kvbus.cli.connection import Connection, cluster_location, connected, keyspace_capabilities, moving_replicas
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.cli.status.ring import move_lines, moves
+from kvbus.config.data_centres import critical_dcs
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
@@ -164,6 +166,71 @@ def weight(
             print_json({"name": name, "weight": share, "done": moved})
         else:
             say(f"{name} has weight {share:g}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
+
+
+def replicas(
+    count: Annotated[
+        str,
+        typer.Argument(metavar="REPLICAS", help="A number, or one per data centre: east=3,west=3.", show_default=False),
+    ],
+    preview: PreviewOption = False,
+    timeout: TimeoutOption = 600.0,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Raise the replication factor or add a data centre while the cluster serves requests.
+
+    The replication factor cannot be lowered again, and a data centre cannot be removed.
+    """
+    with report_errors(output):
+        wanted = _parse_replicas(count)
+        is_requested = _request_change(folder, connect, "replicas", {"replicas": wanted}, preview, output)
+        with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+            for warning in _replicas_warnings(link, wanted):
+                print_stderr(warning)
+        if not is_requested:
+            return
+        with _report_on_interrupt(f"the replication factor is {count}, and rebalancing continues"):
+            moved = _wait_for_rebalancing(folder, connect, timeout)
+        if output is Output.JSON:
+            print_json({"replicas": wanted, "done": moved})
+        else:
+            say(f"the replication factor is {count}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
+
+
+def _parse_replicas(text: str) -> int | dict[str, int]:
+    if text.isdecimal():
+        return int(text)
+    parts = [part.partition("=") for part in text.replace(" ", "").split(",")]
+    counts = {dc: int(count) for dc, _, count in parts if count.isdecimal()}
+    if len(counts) < len(parts):
+        raise ConfigError(f"{text!r} is not valid; give a number, or name each data centre once, as in east=3,west=3")
+    return counts
+
+
+def _replicas_warnings(link: Connection, wanted: int | Mapping[str, int]) -> list[str]:
+    """Warn if there are too few nodes for ``wanted``, or if the loss of one data centre would stop CP keyspaces."""
+    holders = Counter(node.dc for node in link.members if not (node.is_witness or node.is_leaving))
+    places = (
+        [("the cluster", wanted, holders.total())]
+        if isinstance(wanted, int)
+        else [(dc, count, holders[dc]) for dc, count in wanted.items()]
+    )
+    warnings = [
+        f"{place} has nodes for only {nodes} of {count} replicas; the others are created when more nodes join"
+        for place, count, nodes in places
+        if nodes < count
+    ]
+    has_cp = any(keyspace_capabilities(link.hello, name).uses_raft_groups for name in link.keyspaces)
+    if has_cp and not isinstance(wanted, int) and len(wanted) > 1:
+        votes = Counter(wanted) + Counter(node.dc for node in link.members if node.is_witness)
+        if critical := critical_dcs(votes):
+            warnings.append(
+                f"CP keyspaces will be unavailable while {' or '.join(critical)} is down; a witness cannot join a "
+                "running cluster, but replicas in a third data centre can break a tie"
+            )
+    return warnings
 
 
 def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:

@@ -39,12 +39,14 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
 
 
 CANCEL_LEAVE = "cancel_leave"
+RAISE_REPLICAS = "raise_replicas"
 
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     CANCEL_LEAVE: Feature(),
+    RAISE_REPLICAS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

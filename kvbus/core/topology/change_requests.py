@@ -15,12 +15,13 @@ from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import CANCEL_LEAVE, MODE_PREFIX, gated_settings, how_to_get
+from kvbus.core.membership.features import CANCEL_LEAVE, MODE_PREFIX, RAISE_REPLICAS, gated_settings, how_to_get
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
+from kvbus.core.topology.replication_factor import ReplicationFactor, raise_replicas
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
 MEMBER_OPERATIONS = in_scope("membership")
@@ -72,6 +73,8 @@ class ChangeRequests:
         Raises:
             BadRequest: A field is missing or invalid.
         """
+        if op == "admin.replicas":
+            return partial(self._gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields)))
         name = _text(fields, "name")
         if op == "admin.keyspace":
             return partial(self._set_keyspace, name, fields)
@@ -140,9 +143,17 @@ class ChangeRequests:
                 raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
         return changes.add_member(document, member, voter)
 
+    def _keyspaces_in(self, document: Document) -> dict[str, Keyspace]:
+        """Return all keyspaces of ``document``, including those that only the configuration defines."""
+        return {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
+
+    def _raise_replicas(self, replicas: ReplicationFactor, document: Document) -> Document:
+        keyspaces = self._keyspaces_in(document).values()
+        return raise_replicas(document, replicas, [ks for ks in keyspaces if self._installed[ks.mode].uses_quorums])
+
     def _set_keyspace(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
         """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
-        keyspaces = {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
+        keyspaces = self._keyspaces_in(document)
         known = keyspaces.get(name)
         requested = _text(fields, "mode", "ap" if known is None else known.mode)
         mode = match_mode(requested, dict.fromkeys([*self._installed, *self._gate.peer_modes()]))
@@ -229,6 +240,19 @@ def _replicas(fields: Mapping[str, object], name: str, absent: int | str) -> int
     if type(found) is not int or not 1 <= found <= _MAX_REPLICAS:
         raise BadRequest(f"{name} must be a number from 1 to {_MAX_REPLICAS}, or one of {', '.join(LEVELS)}")
     return found
+
+
+def _replication_factor(fields: Mapping[str, object]) -> ReplicationFactor:
+    found = fields.get("replicas")
+    by_dc = cast("dict[object, object]", found) if isinstance(found, dict) else {"total": found}
+    if any(type(dc) is not str or _NAME.fullmatch(dc) is None for dc in by_dc):
+        raise BadRequest("replicas has an invalid data centre name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+    counts = [count for count in by_dc.values() if type(count) is int and count > 0]
+    if len(counts) < len(by_dc) or not 0 < sum(counts) <= _MAX_REPLICAS:
+        raise BadRequest(
+            f"replicas must be a positive number, or one for each data centre, and at most {_MAX_REPLICAS} in total"
+        )
+    return cast("ReplicationFactor", found)
 
 
 def _weight(fields: Mapping[str, object]) -> float:

@@ -56,9 +56,9 @@ def add_member(document: Document, member: Member, voter: str) -> Document:
         if (member.dc, member.rack) == (entry.member.dc, entry.member.rack):
             return replace(document.next(), entries=entries)
         cause, fix = f"with {member.name} in {member.dc!r}", f'set [node] dc = "{entry.member.dc}"'
-        return _require_replication_factor(document, _with_new_goal(document, entries), cause, fix)
+        return _require_replication_factor(document, with_new_goal(document, entries), cause, fix)
     _require_replicated_dc(document, member)
-    return _with_new_goal(document, (*document.entries, Entry(member=member, voter=voter)))
+    return with_new_goal(document, (*document.entries, Entry(member=member, voter=voter)))
 
 
 def set_weight(document: Document, name: str, weight: float) -> Document:
@@ -73,7 +73,7 @@ def set_weight(document: Document, name: str, weight: float) -> Document:
         raise BadRequest(f"{name} is a witness, which holds no data; name another member")
     if entry.member.weight == weight:
         return document
-    return _with_new_goal(
+    return with_new_goal(
         document, document.with_entry(node, replace(entry, member=replace(entry.member, weight=weight)))
     )
 
@@ -89,7 +89,7 @@ def decommission(document: Document, name: str) -> Document:
     _reject_witness(entry.member)
     if entry.is_leaving:
         return document
-    after = _with_new_goal(document, document.with_entry(node, replace(entry, is_leaving=True)))
+    after = with_new_goal(document, document.with_entry(node, replace(entry, is_leaving=True)))
     return _require_replication_factor(document, after, f"without {name}", "add a node first")
 
 
@@ -107,7 +107,7 @@ def cancel_decommission(document: Document, name: str) -> Document:
         return document
     # The new goal starts from the current owners. The old goal would cause needless moves, because it omits the member.
     current = tuple(tuple(each for each in row if not document.entries[each].is_gone) for row in document.owners)
-    return _with_new_goal(replace(document, goal=current), document.with_entry(node, replace(entry, is_leaving=False)))
+    return with_new_goal(replace(document, goal=current), document.with_entry(node, replace(entry, is_leaving=False)))
 
 
 def force_remove_members(document: Document, name: str) -> Document:
@@ -128,11 +128,11 @@ def _force_remove_member(document: Document, node: NodeIndex) -> Document:
     _reject_witness(member)
     if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
         raise BadRequest(f"{member.name} has the only replica of some keys; restart it, or create a new cluster")
-    after = _with_new_goal(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
+    after = with_new_goal(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
     for other in document.living():
         if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
             # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
-            kept = _with_new_goal(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
+            kept = with_new_goal(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
             after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
     # If a replica was moving to the removed node, it is lost like that node's other replicas. If a replica was moving
     # from the removed node, it is rebuilt from the other owners.
@@ -305,7 +305,7 @@ def _reject_witness(member: Member) -> None:
         )
 
 
-def _with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
+def with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
     """Return the next document with ``entries`` and the intended placement that follows from them."""
     return replace(document.next(), entries=entries, goal=_goal(document, entries))
 

@@ -93,6 +93,8 @@ class Document:
     """The number of Raft groups that the partitions share. None means one group per partition."""
     features: tuple[str, ...] = ()
     """The features that every member must support. Features are never removed, because stored data may need them."""
+    founding_replicas: int | Mapping[str, int] | None = None
+    """The replication factor with which the cluster was created, if ``replicas`` has been raised since."""
 
     def living(self) -> list[NodeIndex]:
         """Return the members that have not been removed."""
@@ -190,6 +192,7 @@ class Document:
             **({"keyspaces": [_keyspace_fields(each) for each in self.keyspaces]} if self.keyspaces else {}),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"features": self.features} if self.features else {}),
+            **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
@@ -236,6 +239,7 @@ def decode_document(data: bytes) -> Document:
             keyspaces=tuple(_keyspace(each) for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))),
             raft_groups=cast("int | None", fields.get("raft_groups")),
             features=features,
+            founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid topology document: {error!r}") from error

@@ -54,7 +54,6 @@ class Topology:
         index = {member.name: NodeIndex(i) for i, member in enumerate(members)}
         owners = tuple(tuple(index[name] for name in row) for row in table)
         self.partitions = partitions
-        self.replicas = replicas
         self.shift = partition_shift(partitions)
         self.raft_groups = raft_groups or partitions
         self._partitions_per_group = partitions // self.raft_groups
@@ -130,6 +129,7 @@ class Topology:
         self.state = state
         self.epoch = state.epoch
         self.members = tuple(entry.member for entry in state.entries)
+        self.replicas = state.replicas
         self.owners = state.owners
         self.living = mask_of(state.living())
         self.index.clear()
