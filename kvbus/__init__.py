@@ -14,7 +14,19 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvbus.client import AsyncClient, Client, GetReply, PutReply, Siblings, Unreachable
+    from kvbus.client import (
+        AsyncClient,
+        AsyncLock,
+        Client,
+        GetReply,
+        Lock,
+        LockLost,
+        LockTimeout,
+        PutReply,
+        Siblings,
+        Unreachable,
+        lock_value,
+    )
     from kvbus.errors import (
         BadRequest,
         ClientError,
@@ -44,6 +56,7 @@ __version__ = "0.1.0.dev0"
 
 __all__ = [
     "AsyncClient",
+    "AsyncLock",
     "BadRequest",
     "Client",
     "ClientError",
@@ -54,6 +67,9 @@ __all__ = [
     "GetReply",
     "Internal",
     "KvbusError",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
     "NoQuorum",
     "Overloaded",
     "PeerProtocolError",
@@ -72,9 +88,24 @@ __all__ = [
     "Unreachable",
     "Unsupported",
     "__version__",
+    "lock_value",
 ]
 
-_CLIENT = frozenset({"AsyncClient", "Client", "GetReply", "PutReply", "Siblings", "Unreachable"})
+_CLIENT = frozenset(
+    {
+        "AsyncClient",
+        "Client",
+        "GetReply",
+        "AsyncLock",
+        "Lock",
+        "LockLost",
+        "LockTimeout",
+        "lock_value",
+        "PutReply",
+        "Siblings",
+        "Unreachable",
+    }
+)
 
 
 def __getattr__(name: str) -> object:

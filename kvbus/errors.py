@@ -8,6 +8,7 @@
     ├── PeerProtocolError               a peer sent bytes that PEER_PROTOCOL.md does not allow
     ├── WorkerDied                      a node's worker process exited during a job
     ├── HistoryError                    a recorded history is malformed (docs/HISTORIES.md)
+    ├── LockTimeout, LockLost           a lock was not acquired in time, or was lost (kvbus.client)
     └── ClientError                     an operation failed (code, definite, details)
         ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized
         ├── NoQuorum                    required, alive

@@ -16,16 +16,37 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
-    from kvbus.client.failures import Siblings, Unreachable
+    from kvbus.client.aio.lock import AsyncLock
+    from kvbus.client.api.lease import lock_value
+    from kvbus.client.failures import LockLost, LockTimeout, Siblings, Unreachable
     from kvbus.client.replies import GetReply, PutReply, ScanEntry
     from kvbus.client.sync.client import Client
+    from kvbus.client.sync.lock import Lock
 
-__all__ = ["AsyncClient", "Client", "GetReply", "PutReply", "ScanEntry", "Siblings", "Unreachable"]
+__all__ = [
+    "AsyncClient",
+    "AsyncLock",
+    "Client",
+    "GetReply",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "PutReply",
+    "ScanEntry",
+    "Siblings",
+    "Unreachable",
+    "lock_value",
+]
 
 _HOMES = {
     "AsyncClient": "kvbus.client.aio.client",
     "Client": "kvbus.client.sync.client",
     "GetReply": "kvbus.client.replies",
+    "AsyncLock": "kvbus.client.aio.lock",
+    "Lock": "kvbus.client.sync.lock",
+    "LockLost": "kvbus.client.failures",
+    "LockTimeout": "kvbus.client.failures",
+    "lock_value": "kvbus.client.api.lease",
     "PutReply": "kvbus.client.replies",
     "ScanEntry": "kvbus.client.replies",
     "Siblings": "kvbus.client.failures",

@@ -28,3 +28,11 @@ class Unreachable(ClientError):
     """The request was not sent before its deadline, because no node was reachable or too many requests were queued."""
 
     code = "unreachable"
+
+
+class LockTimeout(KvbusError):
+    """A lock was not acquired in time, because another client holds it or the cluster did not respond."""
+
+
+class LockLost(KvbusError):
+    """A lock expired or could not be renewed in time, so another client may hold it."""

@@ -25,9 +25,11 @@ from typing import Any, Self, TypeVar, Unpack, cast
 from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
+from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.aio.watch import AsyncWatch, Run
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
+from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
@@ -540,6 +542,25 @@ class AsyncClient:
             beat_seconds=beat_s,
         )
         return watch.changes()
+
+    def lock(
+        self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
+    ) -> AsyncLock:
+        """Create a distributed lock that renews itself (CP keyspaces only). ``async with`` acquires and releases it.
+
+        Args:
+            name: The lock's key. A ``str`` is encoded as UTF-8.
+            ttl_ms: The time in milliseconds after which the lock expires if its holder stops renewing it.
+            timeout_ms: The longest wait for the lock in milliseconds. None waits indefinitely, and 0 tries once.
+            value: A value that others can read with :func:`kvbus.lock_value`, such as the address of a leader.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            The lock, which is not acquired yet.
+        """
+        return AsyncLock(
+            self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform
+        )
 
     async def close(self) -> None:
         """Close all connections. The client cannot be used afterwards."""

@@ -10,6 +10,7 @@ from select import POLLIN, poll
 from time import monotonic, sleep
 from typing import Self
 
+from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
@@ -17,6 +18,7 @@ from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Change
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.machine.timeouts import unknown_outcome
+from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import CLIENT_NAME, BlockingOperations
 from kvbus.client.sync.shared_polling import Call, SharedPoller
 from kvbus.client.transport.connection import Connection
@@ -164,6 +166,23 @@ class Client(BlockingOperations):
                     yield change
 
         return changes_in_thread(watch)
+
+    def lock(
+        self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
+    ) -> Lock:
+        """Create a distributed lock that renews itself (CP keyspaces only). ``with`` acquires and releases it.
+
+        Args:
+            name: The lock's key. A ``str`` is encoded as UTF-8.
+            ttl_ms: The time in milliseconds after which the lock expires if its holder stops renewing it.
+            timeout_ms: The longest wait for the lock in milliseconds. None waits indefinitely, and 0 tries once.
+            value: A value that others can read with :func:`kvbus.lock_value`, such as the address of a leader.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            The lock, which is not acquired yet.
+        """
+        return Lock(self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform)
 
     def close(self) -> None:
         """Close all connections. The client cannot be used afterwards."""

@@ -1,0 +1,103 @@
+"""The distributed lock of the asyncio client. A background task renews it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from types import TracebackType
+from typing import Self
+
+from kvbus.client.api.lease import Lease, LockSettings, LockState
+from kvbus.client.api.procedures import Caller, Procedure
+from kvbus.client.failures import LockLost
+
+
+class AsyncLock(LockState):
+    """A distributed lock that renews itself. Create it with :meth:`kvbus.AsyncClient.lock`."""
+
+    def __init__(
+        self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], Awaitable[None]]
+    ) -> None:
+        super().__init__(caller, settings)
+        self._perform = perform
+        self._renewer: asyncio.Task[None] | None = None
+
+    async def acquire(self) -> None:
+        """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
+
+        If the call is cancelled, it first removes the key that it may have written.
+
+        Raises:
+            LockTimeout: The lock was not acquired within ``timeout_ms``.
+            Unsupported: The keyspace is not a CP keyspace.
+            ClientError: The cluster rejected the request for a reason that a retry cannot fix.
+        """
+        lease = self._new_lease()
+        try:
+            await self._perform(lease.acquire())
+        except GeneratorExit:
+            # A coroutine that is being garbage-collected cannot await.
+            raise
+        except BaseException:
+            await self._release(lease)
+            raise
+        self._renewer = asyncio.create_task(self._renew(lease), name="kvbus-lock")
+
+    async def release(self) -> None:
+        """Stop renewing the lock and release it.
+
+        Raises:
+            LockLost: The lock was lost before this call.
+            RuntimeError: The lock is not acquired.
+        """
+        renewer, self._renewer, lease = self._renewer, None, self._lease
+        if renewer is None:
+            raise RuntimeError("the lock is not acquired")
+        renewer.cancel()
+        await self._release(lease)
+        lease.raise_if_lost()
+
+    async def wait_lost(self, timeout_ms: int | None = None) -> bool:
+        """Wait until the lock is no longer held.
+
+        Args:
+            timeout_ms: The longest wait in milliseconds. None waits indefinitely.
+
+        Returns:
+            True if the lock was lost or released, or False if it is still held after the timeout.
+        """
+        lease, renewer, clock = self._lease, self._renewer, self._caller.clock
+        end = inf if timeout_ms is None else clock() + timeout_ms / 1000
+        while renewer is not None and not renewer.done() and (left := lease.seconds_left()):
+            if clock() >= end:
+                return False
+            await asyncio.wait([renewer], timeout=min(left, end - clock()))
+        return True
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._renewer is not None:
+            # The block's own exception takes precedence.
+            with suppress(*(() if kind is None else (LockLost,))):
+                await self.release()
+
+    async def _renew(self, lease: Lease) -> None:
+        try:
+            while lease.seconds_left():
+                await asyncio.sleep(lease.seconds_to_renewal())
+                await self._perform(lease.renew())
+        except RuntimeError as error:
+            lease.lose(f"it could not be renewed ({error})")
+
+    async def _release(self, lease: Lease) -> None:
+        try:
+            await self._perform(lease.release())
+        finally:
+            self._is_in_use = False

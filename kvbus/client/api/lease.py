@@ -1,0 +1,320 @@
+"""The logic of a distributed lock, which both clients share: acquisition, renewal and release of one lease.
+
+A lock is a key with a TTL in a CP keyspace. Its stored value is a random id, a space and the holder's value. The id
+lets a client recognise its own write after a timeout.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from logging import getLogger
+from math import ceil, inf
+from typing import Any, NamedTuple
+
+from kvbus.client.api import requests
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import NODE_OPTIONS, resolve_params, to_bytes
+from kvbus.client.api.procedures import Caller, Pause, Procedure
+from kvbus.client.api.requests import Text
+from kvbus.client.failures import LockLost, LockTimeout
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    Conflict,
+    TooLarge,
+    Unauthorized,
+    UnknownKeyspace,
+    UnknownOp,
+    Unsupported,
+)
+
+_MIN_TTL_MS = 100
+_VALID_SHARE = 0.99
+"""The share of the TTL on which a holder relies. The rest allows for a clock that runs slower than the leader's."""
+_RENEWALS_PER_TTL = 3
+_FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.01, 0.5
+_RETRY_SECONDS = 0.05
+_MIN_REQUEST_SECONDS = 1.0
+"""The time that an attempt to acquire gets even if the timeout is shorter, so that a timeout of 0 can succeed."""
+_ID_BYTES = 16
+_ID = re.compile(rb"\A[0-9a-f]{32} ")
+_PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported)
+_log = getLogger("kvbus.client")
+
+
+def lock_value(stored: bytes | None) -> bytes | None:
+    """Return the ``value`` that the holder of a lock has published.
+
+    Args:
+        stored: The value of the lock's key, from ``get``, ``scan`` or ``watch``.
+
+    Returns:
+        The holder's value, or None if nobody holds the lock.
+    """
+    return None if stored is None else _ID.sub(b"", stored)
+
+
+class LockSettings(NamedTuple):
+    """The validated arguments of ``lock``."""
+
+    key: bytes
+    value: bytes
+    ttl_ms: int
+    timeout_ms: int | None
+    keyspace: str
+
+
+def lock_settings(
+    caller: Caller, name: Text, value: Text, ttl_ms: int, timeout_ms: int | None, keyspace: str | None
+) -> LockSettings:
+    if type(ttl_ms) is not int or type(timeout_ms) not in (int, type(None)):
+        raise TypeError("ttl_ms must be an int, and timeout_ms an int or None")
+    if ttl_ms < _MIN_TTL_MS:
+        raise BadRequest(f"ttl_ms must be at least {_MIN_TTL_MS}, so that the lock can be renewed in time")
+    if timeout_ms is not None and timeout_ms < 0:
+        raise BadRequest("timeout_ms must not be negative; use None to wait indefinitely")
+    params = resolve_params(caller.defaults, {"keyspace": keyspace}, NODE_OPTIONS | {"keyspace"}, "lock")
+    return LockSettings(to_bytes(name, "name"), to_bytes(value, "value"), ttl_ms, timeout_ms, params.keyspace)
+
+
+class Lease:
+    """One tenure of a lock. Its procedures run one at a time, but any thread may ask whether it is still held.
+
+    Attributes:
+        token: The revision of the write that acquired the lock, or 0 before that.
+        loss: The reason why the lease was lost. It is never cleared, so a lost lease stays lost.
+    """
+
+    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+        self._caller, self._settings, self._clock = caller, settings, caller.clock
+        self._name = f"lock {settings.key.decode(errors='backslashreplace')!r}"
+        self._ttl_seconds = settings.ttl_ms / 1000
+        self.token = 0
+        self.loss: str | None = None
+        # The values that this lease may have stored. Each attempt has its own id, so that the late write of an earlier
+        # attempt is not mistaken for the current tenure.
+        self._written: set[bytes] = set()
+        # The value and the revision of the key. The revision differs from the token after a renewal by cas.
+        self._stored, self._rev = b"", 0
+        # The time at which the last confirmed write was sent. The leader started the TTL later than that.
+        self._confirmed_at = -inf
+        self._renew_at = inf
+        self._is_active = False
+
+    def seconds_left(self) -> float:
+        """Return how long the lease is certain to last without a renewal, or 0 if it is not held."""
+        if not self._is_active or self.loss is not None:
+            return 0.0
+        left = self._confirmed_at + self._ttl_seconds * _VALID_SHARE - self._clock()
+        if left <= 0:
+            self.lose(f"no renewal was confirmed within its TTL of {self._settings.ttl_ms} ms")
+        return max(left, 0.0)
+
+    def seconds_to_renewal(self) -> float:
+        return max(self._renew_at - self._clock(), 0.0)
+
+    def lose(self, reason: str) -> None:
+        self.loss = self.loss or reason
+
+    def end(self) -> None:
+        """Record that the holder has finished. A TTL that runs out from now on is not a loss."""
+        self.seconds_left()
+        self._is_active = False
+
+    def raise_if_lost(self) -> None:
+        if self.loss is not None:
+            raise LockLost(f"{self._name} was lost: {self.loss}; another client may hold it")
+
+    def acquire(self) -> Procedure[None]:
+        """Poll with backoff until the lock is acquired. The caller must run :meth:`release` if this fails."""
+        timeout_ms = self._settings.timeout_ms
+        end = inf if timeout_ms is None else self._clock() + timeout_ms / 1000
+        pause = _FIRST_POLL_SECONDS
+        failure: ClientError | None = None
+        while True:
+            try:
+                if (yield from self._try_to_acquire(max(end, self._clock() + _MIN_REQUEST_SECONDS))):
+                    self._is_active = True
+                    return
+                failure = None
+            except _PERMANENT:
+                raise
+            except ClientError as error:
+                if failure is None:
+                    _log.warning("%s cannot be acquired at the moment: %s", self._name, error)
+                failure = error
+            left = end - self._clock()
+            if left <= 0:
+                reason = failure or "another client holds it"
+                raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from failure
+            yield Pause(min(left, pause * (0.5 + self._caller.random() / 2)))
+            pause = min(pause * 2, _LAST_POLL_SECONDS)
+
+    def _try_to_acquire(self, end: float) -> Procedure[bool]:
+        found = yield from self._get(end)
+        if found.rev is None:
+            raise Unsupported(
+                f"a lock needs a CP keyspace, but {self._settings.keyspace!r} has no revisions, so two clients could "
+                "hold the lock at once; pass the name of a CP keyspace as keyspace="
+            )
+        if found.value is None:
+            stored = b"%s %s" % (os.urandom(_ID_BYTES).hex().encode(), self._settings.value)
+            self._written.add(stored)
+            sent = self._clock()
+            try:
+                reply = yield from self._cas(stored, 0, end)
+            except ClientError as error:
+                if error.definite:
+                    self._written.discard(stored)
+                if isinstance(error, Conflict):
+                    return False
+                raise
+            self._stored, self._rev = stored, reply.rev
+            self._confirm(sent)
+        elif found.value in self._written:
+            self._stored, self._rev = found.value, found.rev
+            self._renew_at = -inf
+        else:
+            return False
+        self.token = self._rev
+        if self.seconds_to_renewal():
+            return True
+        # The write's reply was lost or late, so an unknown part of the TTL has passed.
+        sent = self._clock()
+        if not (yield from self._extend(end)):
+            return False
+        self._confirm(sent)
+        return self._is_within_ttl()
+
+    def renew(self) -> Procedure[None]:
+        """Make one attempt to renew the lease, and schedule the next one."""
+        sent = self._clock()
+        if not (left := self.seconds_left()):
+            return
+        try:
+            # A short deadline leaves time for another attempt if a node hangs.
+            is_extended = yield from self._extend(sent + min(left, self._ttl_seconds / _RENEWALS_PER_TTL))
+        except _PERMANENT as error:
+            self.lose(f"its renewal was rejected ({error})")
+        except ClientError:
+            self._renew_at = self._clock() + min(_RETRY_SECONDS, self.seconds_left())
+        else:
+            if not self.seconds_left():
+                return
+            if is_extended:
+                self._confirm(sent)
+            else:
+                self.lose("its key has expired, or was deleted or overwritten")
+
+    def release(self) -> Procedure[None]:
+        """Delete the key if this lease wrote it. If the cluster does not respond, leave the key to its TTL."""
+        self.end()
+        patience = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
+        end = self._clock() + (patience if self._is_within_ttl() else _MIN_REQUEST_SECONDS)
+        rev, may_be_deleted = self._rev, False
+        while self._written:
+            try:
+                if not rev:
+                    found = yield from self._get(end)
+                    if found.value not in self._written:
+                        if self._is_within_ttl() and not may_be_deleted:
+                            self.lose("its key was deleted or overwritten")
+                        return
+                    rev = found.rev
+                yield from self._cas(None, rev, end)
+                return
+            except Conflict:
+                rev = 0
+            except ClientError as error:
+                may_be_deleted |= not error.definite
+                if isinstance(error, _PERMANENT) or self._clock() + _RETRY_SECONDS >= end:
+                    _log.warning("%s was not released and may stay taken until its TTL ends: %s", self._name, error)
+                    return
+                yield Pause(_RETRY_SECONDS)
+
+    def _is_within_ttl(self) -> bool:
+        return self._clock() < self._confirmed_at + self._ttl_seconds * _VALID_SHARE
+
+    def _confirm(self, sent: float) -> None:
+        self._confirmed_at, self._renew_at = sent, sent + self._ttl_seconds / _RENEWALS_PER_TTL
+
+    def _extend(self, end: float) -> Procedure[bool]:
+        """Restart the key's TTL. Return False if the key no longer holds this lease's value."""
+        while not (yield from self._extend_revision(end)):
+            # An earlier renewal by cas may have been applied although it timed out.
+            found = yield from self._get(end)
+            if found.value != self._stored or found.rev == self._rev:
+                return False
+            self._rev = found.rev
+        return True
+
+    def _extend_revision(self, end: float) -> Procedure[bool]:
+        make, defaults, key = self._caller.make, self._caller.defaults, self._settings.key
+        options = {**self._options(end), "rev": self._rev}
+        try:
+            reply = yield from _outcome(requests.touch(make, defaults, key, self._settings.ttl_ms, options))
+        except (UnknownOp, Unsupported):
+            # A member runs an older version. Writing the value again changes the revision but not the token.
+            try:
+                self._rev = (yield from self._cas(self._stored, self._rev, end)).rev
+            except Conflict:
+                return False
+            return True
+        return reply.get("touched") is True
+
+    def _get(self, end: float) -> Procedure[Any]:
+        return _outcome(requests.get(self._caller.make, self._caller.defaults, self._settings.key, self._options(end)))
+
+    def _cas(self, value: bytes | None, rev: int, end: float) -> Procedure[Any]:
+        options = {**self._options(end), "ttl_ms": None if value is None else self._settings.ttl_ms}
+        return _outcome(requests.cas(self._caller.make, self._caller.defaults, self._settings.key, value, rev, options))
+
+    def _options(self, end: float) -> dict[str, object]:
+        left_ms = min(self._caller.defaults.deadline_ms, (end - self._clock()) * 1000)
+        return {"keyspace": self._settings.keyspace, "deadline_ms": max(1, ceil(left_ms))}
+
+
+class LockState:
+    """The part of ``Lock`` and ``AsyncLock`` that performs no I/O."""
+
+    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+        self._caller, self._settings = caller, settings
+        self._lease = Lease(caller, settings)
+        self._is_in_use = False
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It is larger than the tokens of all earlier holders, and renewals do not change it."""
+        if not self._lease.token:
+            raise RuntimeError("the lock has no token yet; acquire it first")
+        return self._lease.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is acquired and neither released nor lost. Reading it sends no request."""
+        return self._lease.seconds_left() > 0
+
+    def check(self) -> None:
+        """Check that the lock is still held. The call sends no request.
+
+        Raises:
+            LockLost: The lock was lost.
+            RuntimeError: The lock is not acquired.
+        """
+        if not self.is_held:
+            self._lease.raise_if_lost()
+            raise RuntimeError("the lock is not acquired")
+
+    def _new_lease(self) -> Lease:
+        if self._is_in_use:
+            raise RuntimeError("this lock object is in use and is not reentrant; call client.lock() for each holder")
+        self._is_in_use, self._lease = True, Lease(self._caller, self._settings)
+        return self._lease
+
+
+def _outcome(operation: Operation) -> Procedure[Any]:
+    (outcome,) = yield [operation]
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return outcome

@@ -1,0 +1,112 @@
+"""The distributed lock of the blocking client. A background thread renews it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from threading import Event, Thread
+from types import TracebackType
+from typing import Self
+
+from kvbus.client.api.lease import Lease, LockSettings, LockState
+from kvbus.client.api.procedures import Caller, Procedure
+from kvbus.client.failures import LockLost
+
+
+class Lock(LockState):
+    """A distributed lock that renews itself. Create it with :meth:`kvbus.Client.lock`."""
+
+    def __init__(self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], None]) -> None:
+        super().__init__(caller, settings)
+        self._perform = perform
+        self._ended = Event()
+        self._renewer: Thread | None = None
+        self._process = os.getpid()
+
+    def acquire(self) -> None:
+        """Wait for the lock and start renewing it. A ``with`` statement calls this method.
+
+        Raises:
+            LockTimeout: The lock was not acquired within ``timeout_ms``.
+            Unsupported: The keyspace is not a CP keyspace.
+            ClientError: The cluster rejected the request for a reason that a retry cannot fix.
+        """
+        lease = self._new_lease()
+        self._ended, self._process = Event(), os.getpid()
+        try:
+            self._perform(lease.acquire())
+            renewer = Thread(target=self._renew, args=(lease, self._ended), name="kvbus-lock", daemon=True)
+            renewer.start()
+        except BaseException:
+            self._ended.set()
+            self._release(lease)
+            raise
+        self._renewer = renewer
+
+    def release(self) -> None:
+        """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
+
+        Raises:
+            LockLost: The lock was lost before this call.
+            RuntimeError: The lock is not acquired.
+        """
+        renewer, self._renewer, lease = self._renewer, None, self._lease
+        if renewer is None:
+            raise RuntimeError("the lock is not acquired")
+        if os.getpid() != self._process:
+            self._is_in_use = False
+            return
+        lease.end()
+        self._ended.set()
+        try:
+            renewer.join()
+        finally:
+            self._release(lease)
+        lease.raise_if_lost()
+
+    def wait_lost(self, timeout_ms: int | None = None) -> bool:
+        """Wait until the lock is no longer held.
+
+        Args:
+            timeout_ms: The longest wait in milliseconds. None waits indefinitely.
+
+        Returns:
+            True if the lock was lost or released, or False if it is still held after the timeout.
+        """
+        lease, ended, clock = self._lease, self._ended, self._caller.clock
+        end = inf if timeout_ms is None else clock() + timeout_ms / 1000
+        while left := lease.seconds_left():
+            if clock() >= end:
+                return False
+            if ended.wait(min(left, end - clock())):
+                break
+        return True
+
+    def __enter__(self) -> Self:
+        self.acquire()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._renewer is not None:
+            # The block's own exception takes precedence.
+            with suppress(*(() if kind is None else (LockLost,))):
+                self.release()
+
+    def _renew(self, lease: Lease, ended: Event) -> None:
+        try:
+            while lease.seconds_left() and not ended.wait(lease.seconds_to_renewal()):
+                self._perform(lease.renew())
+        except RuntimeError as error:
+            lease.lose(f"it could not be renewed ({error})")
+        finally:
+            ended.set()
+
+    def _release(self, lease: Lease) -> None:
+        try:
+            self._perform(lease.release())
+        finally:
+            self._is_in_use = False
