@@ -164,3 +164,26 @@ def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path) -> None:
         [analyze, "verify", str(tmp_path / "kvbus.service")], capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_new_cluster_uses_saved_credentials(tmp_path: Path) -> None:
+    init(tmp_path, THREE)
+    for name in ("n1", "n2", "n3"):
+        rmtree(tmp_path / name)
+    saved = files(tmp_path / "keys")
+    (tmp_path / "keys" / "clients.toml").rename(tmp_path / "aside")
+    assert "clients.toml" in init(tmp_path, THREE)
+    assert not (tmp_path / "n1").exists()
+    (tmp_path / "aside").rename(tmp_path / "keys" / "clients.toml")
+    assert "uses the existing credentials" in init(tmp_path, THREE)
+    assert files(tmp_path / "keys") == saved
+    assert cluster_keys(Path(config(tmp_path, "n1").keys)) == cluster_keys(tmp_path / "keys")
+
+
+@pytest.mark.parametrize(("nodes", "partitions", "groups"), [(3, 64, 8), (10, 64, 16), (19, 64, 32), (20, 256, 32)])
+def test_expected_size_sets_partitions_and_groups(tmp_path: Path, nodes: int, partitions: int, groups: int) -> None:
+    assert "must be at least 3" in init(tmp_path, THREE, "--expect-nodes", "2")
+    init(tmp_path, THREE, "--expect-nodes", str(nodes))
+    found = config(tmp_path, "n1")
+    assert (found.partitions, found.raft_groups) == (partitions, groups)
+    assert "omit --expect-nodes" in init(tmp_path, "n4=10.0.0.4", "--expect-nodes", "30")

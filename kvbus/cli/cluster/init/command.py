@@ -29,17 +29,27 @@ def init(
         Path, typer.Option("--dir", help="Output directory. Its name becomes the cluster's name.", show_default=False)
     ],
     insecure: Annotated[bool, typer.Option("--insecure", help="Disable encryption and authentication.")] = False,
+    expect_nodes: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, max=1000, help="Choose partitions and Raft groups for a cluster that grows to N nodes."
+        ),
+    ] = None,
 ) -> None:
     """Generate the files for a multi-machine cluster and print the deployment steps.
 
     If the directory already contains the files of a cluster, the new machines are configured to join that cluster.
+    If it contains only saved credentials, the new cluster uses them.
     """
     from kvbus.cli.cluster.init.machines import machines
-    from kvbus.cli.cluster.init.plan import plan
+    from kvbus.cli.cluster.init.plan import KEYS, plan
 
     with report_errors(Output.TABLE):
-        made = plan(folder, machines(members), insecure=insecure)
+        made = plan(folder, machines(members), insecure=insecure, expected_nodes=expect_nodes)
+        reuses_keys = made.reuses_keys(folder)
         made.write(folder)
+        if reuses_keys:
+            say(f"The new cluster uses the existing credentials in {shell_word(folder / KEYS)}.")
         _print_steps(folder, made)
 
 

@@ -16,7 +16,7 @@ from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
 from kvbus.local.toml_writer import toml_text
-from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE
+from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, cluster_keys
 from kvbus.security.new_keys import make_cluster
 
 CONFIG_FILE, UNIT_FILE, KEYS = "kvbus.toml", "kvbus.service", "keys"
@@ -24,6 +24,8 @@ _HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
 _MAX_REPLICAS = 3
 # Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
 _RAFT_GROUPS, _NODES_PER_GROUP_SET = 8, 5
+# More partitions spread the data more evenly over many nodes, but they make scans and repairs slower.
+_MANY_NODES, _PARTITIONS_FOR_MANY = 20, 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,14 +45,22 @@ class Plan:
         """Whether the nodes read credentials from the directory of their configuration file."""
         return _table(self.shared, "security").get("keys") == "."
 
+    def reuses_keys(self, folder: Path) -> bool:
+        """Return whether a new cluster uses credentials that are already in ``folder``."""
+        return self.is_secured and not self.join_addresses and (folder / KEYS / CLUSTER_FILE).exists()
+
     def write(self, folder: Path) -> None:
         """Write either all files or none of them.
 
         Raises:
-            ConfigError: A target path already exists, or the cluster's credentials are missing.
+            ConfigError: A target path already exists, or the cluster's credentials are missing or unusable.
             OSError: A file cannot be written.
         """
         makes_keys = self.is_secured and not self.join_addresses
+        if self.reuses_keys(folder):
+            cluster_keys(folder / KEYS)
+            client_grants(folder / KEYS)
+            makes_keys = False
         names = [machine.name for machine in self.machines]
         if KEYS in names:
             raise ConfigError(
@@ -91,7 +101,7 @@ class Plan:
                 (place / name).symlink_to(Path("..", KEYS, name))
 
 
-def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
+def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool, expected_nodes: int | None = None) -> Plan:
     """Plan a new cluster, or plan joining nodes if ``folder`` already contains the files of a cluster.
 
     Raises:
@@ -99,7 +109,12 @@ def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
     """
     configs = {path: read_toml(path) for path in sorted(folder.glob(f"*/{CONFIG_FILE}"))}
     if not configs:
-        return Plan(machines, _new_cluster_settings(cluster_name(folder.absolute()), machines, insecure=insecure))
+        name = cluster_name(folder.absolute())
+        return Plan(machines, _new_cluster_settings(name, machines, expected_nodes, insecure=insecure))
+    if expected_nodes is not None:
+        raise ConfigError(
+            f"{folder} already contains a cluster, whose partitions and Raft groups cannot change; omit --expect-nodes"
+        )
     if insecure:
         raise ConfigError(
             f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
@@ -107,15 +122,20 @@ def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool) -> Plan:
     return _join_plan(configs, machines)
 
 
-def _new_cluster_settings(cluster: str, machines: Sequence[Machine], *, insecure: bool) -> Mapping[str, object]:
+def _new_cluster_settings(
+    cluster: str, machines: Sequence[Machine], expected_nodes: int | None, *, insecure: bool
+) -> Mapping[str, object]:
+    if expected_nodes is not None and expected_nodes < len(machines):
+        raise ConfigError(f"--expect-nodes must be at least {len(machines)}, the number of machines in --members")
     groups = _RAFT_GROUPS
-    while groups * _NODES_PER_GROUP_SET < len(machines) * _RAFT_GROUPS:
+    while groups * _NODES_PER_GROUP_SET < (expected_nodes or len(machines)) * _RAFT_GROUPS:
         groups *= 2
+    partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if (expected_nodes or 0) >= _MANY_NODES else {}
     dcs = [each.dc for each in machines if each.dc]
     copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in machines]
     return {
-        "cluster": {"name": cluster, "raft_groups": groups, **copies, "initial_members": members},
+        "cluster": {"name": cluster, **partitions, "raft_groups": groups, **copies, "initial_members": members},
         "keyspaces": {"default": {"mode": "ap"}},
         "security": {"insecure": True} if insecure else {"keys": "."},
     }
