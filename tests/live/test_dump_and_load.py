@@ -95,7 +95,7 @@ ODD = """
 
 
 def dumped(cluster: LocalCluster, keyspace: str) -> list[Any]:
-    done = run_kvbus("dump", "--dir", str(cluster.folder), "--ks", keyspace)
+    done = run_kvbus("dump", "--plain", "--dir", str(cluster.folder), "--ks", keyspace)
     assert done.returncode == 0, done.stderr
     # The remaining TTL differs between dumps.
     lines = done.stdout.split("\n")[:-1]

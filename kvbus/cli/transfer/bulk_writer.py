@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from time import sleep
+from time import sleep, time
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from kvbus.cli.output import readable
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError, RequestTimeout, UnknownKeyspace
-from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
     from kvbus.cli.transfer.csv_tables import Entry
@@ -35,6 +34,7 @@ class Tally:
     stored_before: int = 1
     stopped: str = ""
     degraded: int = 0
+    expired: int = 0
     bad_lines: list[int] = field(default_factory=list[int])
     failed: list[ClientError] = field(default_factory=list[ClientError])
     problems: list[str] = field(default_factory=list[str])
@@ -56,7 +56,8 @@ class BulkWriter:
     """A writer that stores records and counts the outcomes in ``tally``.
 
     ``keyspaces`` maps each keyspace of the cluster to whether it keeps siblings. ``only`` is the only keyspace that may
-    be written. If it is None, each record chooses its keyspace.
+    be written. If it is None, each record chooses its keyspace. ``dumps`` collects the descriptions in the records.
+    ``clock`` returns the wall-clock time in seconds. If it is None, TTLs count from the load and not from the dump.
     """
 
     def __init__(
@@ -67,7 +68,12 @@ class BulkWriter:
         options: WriteOptions,
         tally: Tally,
         wait: Callable[[float], None] = sleep,
+        clock: Callable[[], float] | None = time,
     ) -> None:
+        from kvbus.cli.transfer.dump_info import Dumps
+
+        self.dumps = Dumps()
+        self._clock = clock
         self._begin = begin
         self._keyspaces = keyspaces
         self._only = only
@@ -86,7 +92,11 @@ class BulkWriter:
             self._tally.stored_before = chunk[0][0]
         problems: dict[int, str] = {}
         records: list[tuple[int, Record]] = []
-        for place, (line, entry) in enumerate(chunk):
+        for _, entry in chunk:
+            if not isinstance(entry, ValueError) and entry.info is not None:
+                self.dumps.add(entry.info, entry.keyspace is not None)
+        for place, (line, given) in enumerate(chunk):
+            entry = given if isinstance(given, ValueError) or given.dumped_at_ms is None else self._aged(given)
             if isinstance(entry, ValueError):
                 problem = str(entry)
             elif not self._keeps_siblings(entry.keyspace, line) and len(entry.versions) > 1:
@@ -94,6 +104,9 @@ class BulkWriter:
                     f"{readable(entry.key)} has {len(entry.versions)} siblings, but this keyspace keeps no siblings; "
                     'choose one of them as the "value"'
                 )
+            elif not entry.versions:
+                self._tally.expired += 1
+                continue
             else:
                 records.append((place, entry))
                 continue
@@ -115,6 +128,19 @@ class BulkWriter:
                 problems[place] = f"{readable(cast('Record', chunk[place][1]).key)}: {_error_text(error)}"
         self._tally.problems += [f"line {chunk[place][0]}: {problems[place]}" for place in sorted(problems)]
 
+    def _aged(self, record: Record) -> Record:
+        """Subtract the time since the dump from the record's TTLs, and drop the versions that have expired."""
+        if self._clock is None or record.dumped_at_ms is None:
+            return record
+        age_ms = max(0, int(self._clock() * 1000) - record.dumped_at_ms)
+        return record._replace(
+            versions=tuple(
+                each if each.ttl_ms is None else each._replace(ttl_ms=each.ttl_ms - age_ms)
+                for each in record.versions
+                if each.ttl_ms is None or each.ttl_ms > age_ms
+            )
+        )
+
     def _keeps_siblings(self, named: str | None, line: int) -> bool:
         keyspace = named or self._only or DEFAULT_KEYSPACE
         if self._only not in (None, keyspace):
@@ -125,7 +151,7 @@ class BulkWriter:
         if keyspace not in self._keyspaces:
             raise UnknownKeyspace(
                 f"line {line} is for keyspace {keyspace!r}, which is not one of: {', '.join(sorted(self._keyspaces))}; "
-                f"add it (kvbus keyspace add {shell_word(keyspace)}), and load the file again"
+                f"{self.dumps.advice(keyspace)}, and load the file again"
             )
         self._tally.keyspaces.add(keyspace)
         return self._keyspaces[keyspace]
@@ -138,7 +164,7 @@ class BulkWriter:
         """
         turns: list[list[_Put]] = [[]]
         turn_of: dict[tuple[str | None, bytes], int] = {}
-        for place, (key, versions, keyspace) in records:
+        for place, (key, versions, keyspace, _, _) in records:
             for number, (value, ttl_ms) in enumerate(versions):
                 turn = turn_of[keyspace, key] = turn_of.get((keyspace, key), -1) + 1
                 if turn == len(turns):

@@ -10,7 +10,16 @@ from io import StringIO
 from itertools import zip_longest
 from typing import NamedTuple
 
-from kvbus.cli.transfer.records import KNOWN, BadRecord, Record, decoder, fields_of, normalise_name, record_of
+from kvbus.cli.transfer.records import (
+    DUMP_INFO,
+    KNOWN,
+    BadRecord,
+    Record,
+    decoder,
+    fields_of,
+    normalise_name,
+    record_of,
+)
 from kvbus.errors import ConfigError
 
 Entry = tuple[int, Record | BadRecord]
@@ -21,6 +30,7 @@ _MOST_CELL_CHARACTERS = 16 << 20
 _SKIPPED = "…"
 """The placeholder field name for a column that is skipped."""
 _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings")}
+_JSON_FIELDS = ("siblings", DUMP_INFO)
 _SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+")
 _FORMULA = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
 
@@ -138,12 +148,13 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
     for field, others in _IN_PLACE_OF.items():
         if found.get(field) == "" and any(found.get(other) for other in others):
             del found[field]
-    if "siblings" in found:
-        try:
-            found["siblings"] = decoder.decode(str(found["siblings"]))
-        except (ValueError, RecursionError) as error:
-            raise BadRecord("siblings must be valid JSON") from error
-    elif "value" not in found and "value_b64" not in found:
+    for field in _JSON_FIELDS:
+        if field in found:
+            try:
+                found[field] = decoder.decode(str(found[field]))
+            except (ValueError, RecursionError) as error:
+                raise BadRecord(f"{field} must be valid JSON") from error
+    if found.keys().isdisjoint(_IN_PLACE_OF["value"]):
         raise BadRecord("the row has no value; for an empty value, end the row with the separator")
     if _SCIENTIFIC_NOTATION.fullmatch(key := str(found.get("key"))):
         raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format that column as text")
@@ -156,8 +167,9 @@ def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
     writer = csv.DictWriter(text, fields)
     for record in records:
         row = fields_of(record, _is_spreadsheet_safe)
-        if "siblings" in row:
-            row["siblings"] = json.dumps(row["siblings"], ensure_ascii=False)
+        for field in _JSON_FIELDS:
+            if field in row:
+                row[field] = json.dumps(row[field], ensure_ascii=False)
         writer.writerow(row)
     return text.getvalue()
 

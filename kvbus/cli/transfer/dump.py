@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import sys
 from codecs import BOM_UTF8
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from time import monotonic
+from stat import S_IMODE, S_IRWXG
+from time import monotonic, time_ns
 from typing import IO, TYPE_CHECKING, Annotated, cast
 
 import typer
@@ -22,9 +23,13 @@ from kvbus.cli.options import (
     LevelOption,
 )
 from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
+from kvbus.cli.transfer.background import request_thread
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
+    from kvbus.cli.transfer.records import Record
     from kvbus.client import ScanEntry
 
 _PAGE_KEYS = 1000
@@ -53,33 +58,44 @@ def dump(
     ] = None,
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = _DEADLINE_MS,
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Omit dumped_at_ms and dump_info, which older versions of load reject.")
+    ] = False,
 ) -> None:
     """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.
 
     The dump includes siblings and remaining TTLs. A majority of each key's owners must respond, unless you set --cl.
     The cluster keeps serving requests, and writes made during the dump may or may not be included.
     """
+    from kvbus.cli.transfer.dump_info import with_dump_info
+
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
     with report_errors(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
-        begun, count, is_degraded = monotonic(), 0, False
+        begun, count = monotonic(), 0
         if not all_keyspaces:
             link.mode()
         keyspaces = sorted(link.keyspaces) if all_keyspaces else [link.keyspace]
-        head, lines = _output_format(output, all_keyspaces)
+        head, lines = _output_format(output, all_keyspaces, plain)
         wanted = prefix.encode(errors="surrogateescape")
-        with open_output(output) as target, _progress(link) as reached:
+        scans = {
+            name: link.client.scan(
+                wanted,
+                with_values=True,
+                with_ttl=True,
+                cl=cl or ("quorum" if keyspace_capabilities(link.hello, name).uses_quorums else None),
+                deadline_ms=deadline_ms,
+                keyspace=name,
+            )
+            for name in keyspaces
+        }
+        with open_output(output) as target, _progress(link) as reached, request_thread() as thread:
             target.write(head)
-            for keyspace in keyspaces:
-                level = cl or ("quorum" if keyspace_capabilities(link.hello, keyspace).uses_quorums else None)
-                entries = link.client.scan(
-                    wanted, with_values=True, with_ttl=True, cl=level, deadline_ms=deadline_ms, keyspace=keyspace
-                )
-                while page := list(islice(entries, _PAGE_KEYS)):
-                    target.write(lines(keyspace, page))
-                    count += len(page)
-                    reached(keyspace, page[-1].key)
-                is_degraded |= entries.degraded
+            pages = _pages(scans, thread, all_keyspaces, plain, reached)
+            for page in pages if plain else with_dump_info(pages, {name: link.keyspaces[name] for name in keyspaces}):
+                target.write(lines(page))
+                count += len(page)
+            is_degraded = any(entries.degraded for entries in scans.values())
             names = ", ".join(keyspaces)
             if wanted and not count and not is_degraded:
                 print_stderr(
@@ -92,30 +108,57 @@ def dump(
         raise typer.Exit(EXIT_ERROR)
 
 
-def _output_format(
-    path: Path | None, names_keyspaces: bool
-) -> tuple[bytes, Callable[[str, Iterable[ScanEntry]], bytes]]:
-    """Return the file header and the entry encoder. The file name selects CSV or JSON lines."""
-    from kvbus.cli.transfer.csv_tables import table_rows
-    from kvbus.cli.transfer.records import FIELDS, KEYSPACE, Record, Version, record_line
+def _pages(
+    scans: Mapping[str, Iterator[ScanEntry]],
+    thread: Executor,
+    names_keyspaces: bool,
+    is_plain: bool,
+    reached: Callable[[str, bytes], None],
+) -> Iterator[list[Record]]:
+    """Yield non-empty pages of records. ``thread`` fetches the next page while the caller writes the current one."""
+    from kvbus.cli.transfer.records import Record, Version
 
-    def records(keyspace: str, entries: Iterable[ScanEntry]) -> Iterator[Record]:
+    def fetch(entries: Iterator[ScanEntry]) -> tuple[int, list[ScanEntry]]:
+        # The time is taken before the request, so that a slow reply does not postpone an expiry.
+        return time_ns() // 1_000_000, list(islice(entries, _PAGE_KEYS))
+
+    for keyspace, entries in scans.items():
         place = keyspace if names_keyspaces else None
-        return (Record(entry.key, tuple(map(Version, entry.values, entry.ttls_ms)), place) for entry in entries)
+        fetched_at_ms, page = fetch(entries)
+        while page:
+            following = thread.submit(fetch, entries)
+            records: list[Record] = []
+            for entry in page:
+                ttls_ms = entry.ttls_ms
+                is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
+                versions = tuple(map(Version, entry.values, ttls_ms))
+                records.append(Record(entry.key, versions, place, fetched_at_ms if is_timed else None))
+            yield records
+            reached(keyspace, page[-1].key)
+            fetched_at_ms, page = following.result()
+
+
+def _output_format(
+    path: Path | None, names_keyspaces: bool, is_plain: bool
+) -> tuple[bytes, Callable[[Iterable[Record]], bytes]]:
+    """Return the file header and the record encoder. The file name selects CSV or JSON lines."""
+    from kvbus.cli.transfer.csv_tables import table_rows
+    from kvbus.cli.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, record_line
 
     if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
-        return b"", lambda keyspace, entries: b"".join(map(record_line, records(keyspace, entries)))
-    columns = (KEYSPACE, *FIELDS) if names_keyspaces else FIELDS
+        return b"", lambda records: b"".join(map(record_line, records))
+    columns = (*([KEYSPACE] if names_keyspaces else []), *FIELDS, *([] if is_plain else DUMP_FIELDS))
     # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
     head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
-    return head, lambda keyspace, entries: table_rows(columns, records(keyspace, entries)).encode()
+    return head, lambda records: table_rows(columns, records).encode()
 
 
 @contextmanager
 def open_output(path: Path | None) -> Generator[IO[bytes]]:
     """Open the output. A regular file is renamed into place only after it is complete and fsynced.
 
-    ``-`` means standard output. A file whose name ends in .gz is compressed.
+    ``-`` means standard output. A file whose name ends in .gz is compressed. A replaced file keeps its
+    permissions.
     """
     if path is None or str(path) == "-":
         yield sys.stdout.buffer
@@ -129,7 +172,12 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
     path = path.resolve()
     part = path.with_name(f".{path.name}.{os.getpid()}")
     try:
+        replaced = path.stat() if path.exists() else None
+        # Create the file as private, because a reader that opened it before a chmod would keep its access.
+        part.touch(0o666 if replaced is None else 0o600)
         with part.open("wb") as file:
+            if replaced is not None:
+                _copy_permissions(replaced, file.fileno())
             if is_compressed:
                 from gzip import GzipFile
 
@@ -144,6 +192,17 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
         raise OSError(error.errno, error.strerror, str(path)) from error
     finally:
         part.unlink(missing_ok=True)
+
+
+def _copy_permissions(source: os.stat_result, descriptor: int) -> None:
+    """Copy the mode, and also the owner and the group if this user may. Another group gets no access."""
+    for owner, group in ((-1, source.st_gid), (source.st_uid, -1)):
+        with suppress(OSError):
+            os.fchown(descriptor, owner, group)
+    withheld = 0 if os.fstat(descriptor).st_gid == source.st_gid else S_IRWXG
+    # Some file systems have no modes and refuse the call.
+    with suppress(PermissionError):
+        os.fchmod(descriptor, S_IMODE(source.st_mode) & ~withheld)
 
 
 @contextmanager

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import cache
 from io import BufferedReader
 from itertools import islice
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
@@ -37,16 +37,22 @@ from kvbus.cli.output import (
     report_errors,
     say,
 )
+from kvbus.cli.transfer.background import request_thread
 from kvbus.cli.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
+    from kvbus.cli.transfer.csv_tables import Entry
     from kvbus.client.api.options import WriteOptions
 
 _CHUNK_RECORDS = 4096
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
+_TRUNCATED = (
+    "the dump is incomplete, because its last record is missing; load a complete copy, "
+    "or pass --partial if you removed records on purpose"
+)
 _TABLES = "CSV and text encoding"
 
 
@@ -94,6 +100,12 @@ def load(
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Load an etcd export in which every value is empty.")
     ] = False,
+    restart_ttls: Annotated[
+        bool, typer.Option("--restart-ttls", help="Count a dump's TTLs from now. This revives expired keys.")
+    ] = False,
+    partial: Annotated[
+        bool, typer.Option("--partial", help="Accept a dump that lacks its last record, such as a filtered one.")
+    ] = False,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, or an etcd or Consul export.
 
@@ -111,26 +123,58 @@ def load(
         if ks is not None:
             link.mode()
         begun = monotonic()
-        options: WriteOptions = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline_ms}
-        store = BulkWriter(lambda: link.client.pipeline(raise_on_error=False), _keyspaces(link), ks, options, tally)
+        # The client validates the options of every put, so those that have their default value are left out.
+        deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
+        given = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline}
+        options = cast("WriteOptions", {name: each for name, each in given.items() if each is not None})
+        store = BulkWriter(
+            lambda: link.client.pipeline(raise_on_error=False),
+            _keyspaces(link),
+            ks,
+            options,
+            tally,
+            clock=None if restart_ttls else time,
+        )
         try:
             # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
             text = opened_text(source, encoding)
             found = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
             with _progress(source) as advance:
-                while not tally.stopped and (chunk := list(islice(found, _CHUNK_RECORDS))):
-                    store.write_chunk(chunk)
-                    advance()
+                _write_all(found, store, tally, advance)
         except KeyboardInterrupt:
             tally.stopped = _INTERRUPTED
         except ConfigError as error:
             raise ConfigError(f"{'standard input' if file == '-' else file}: {error}") from error
         seconds = monotonic() - begun
+        if not tally.stopped:
+            records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
+            for notice in store.dumps.notices(link.keyspaces, place, records_read):
+                print_stderr(f"kvbus: {notice}")
+    is_truncated = store.dumps.is_truncated and not (partial or tally.stopped)
+    if is_truncated:
+        tally.problems.insert(0, _TRUNCATED)
     _print_summary(tally, seconds, ", ".join(sorted(tally.keyspaces)) or place, output)
     if tally.stopped == _INTERRUPTED:
         raise typer.Exit(EXIT_INTERRUPTED)
-    if tally.failed or tally.bad_lines:
-        raise typer.Exit(EXIT_ERROR if tally.bad_lines else exit_code(tally.failed[0]))
+    if tally.bad_lines or is_truncated:
+        raise typer.Exit(EXIT_ERROR)
+    if tally.failed:
+        raise typer.Exit(exit_code(tally.failed[0]))
+
+
+def _write_all(found: Iterator[Entry], store: BulkWriter, tally: Tally, advance: Callable[[], None]) -> None:
+    """Write one chunk at a time, in file order, and parse the next chunk meanwhile."""
+    with request_thread() as thread:
+        chunk = list(islice(found, _CHUNK_RECORDS))
+        while chunk and not tally.stopped:
+            writing = thread.submit(store.write_chunk, chunk)
+            try:
+                chunk = list(islice(found, _CHUNK_RECORDS))
+                writing.exception()
+            finally:
+                # This also waits after an interrupt, so that the tally includes the chunk in flight.
+                writing.result()
+            advance()
 
 
 @cache
@@ -184,6 +228,7 @@ def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output) 
                 "loaded": tally.loaded,
                 "failed": len(tally.failed),
                 "degraded": tally.degraded,
+                "expired": tally.expired,
                 "bad_lines": tally.bad_lines,
                 "problems": tally.problems + ended,
                 "seconds": round(seconds, 3),
@@ -192,7 +237,11 @@ def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output) 
         )
         return
     say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
-    if not (tally.loaded or tally.problems or tally.stopped):
+    if tally.expired:
+        print_stderr(
+            f"kvbus: keys that expired after the dump were skipped: {tally.expired:,}; --restart-ttls loads them"
+        )
+    if not (tally.loaded or tally.expired or tally.problems or tally.stopped):
         print_stderr("kvbus: the file holds no records")
     if tally.degraded:
         print_stderr(f"degraded: {tally.degraded:,} of them reached fewer replicas than the keyspace's quorum")

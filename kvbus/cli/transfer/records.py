@@ -16,10 +16,13 @@ from kvbus.cli.transfer.number_formats import plain_number
 FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
 KEYSPACE = "keyspace"
 MAX_TTL_MS = 1 << 46
-KNOWN = frozenset({*FIELDS, KEYSPACE})
+DUMPED_AT, DUMP_INFO = DUMP_FIELDS = ("dumped_at_ms", "dump_info")
+KNOWN = frozenset({*FIELDS, KEYSPACE, *DUMP_FIELDS})
+_MAX_DIGITS = 19
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
 _EXAMPLE = '{"key": "…", "value": …}'
+_json = json.JSONEncoder(ensure_ascii=False).encode
 _SIBLING = frozenset({"value", "value_b64", "ttl_ms"})
 
 
@@ -40,6 +43,17 @@ class Version(NamedTuple):
     ttl_ms: int | None
 
 
+Settings = Mapping[str, str | int]
+"""A keyspace's mode and consistency settings, as the reply to ``hello`` reports them."""
+
+
+class DumpInfo(NamedTuple):
+    """The description of a dump. Its first record has ``keyspaces``, and its last record has ``records``."""
+
+    keyspaces: Mapping[str, Settings] | None = None
+    records: int | None = None
+
+
 class Record(NamedTuple):
     """A key with its value, or with all of its siblings."""
 
@@ -47,6 +61,9 @@ class Record(NamedTuple):
     versions: tuple[Version, ...]
     keyspace: str | None = None
     """The record's keyspace. None selects the command's keyspace."""
+    dumped_at_ms: int | None = None
+    """The time from which the TTLs count, in milliseconds since 1970. None means the time of the load."""
+    info: DumpInfo | None = None
 
 
 def record_of(given: Mapping[str, object]) -> Record:
@@ -60,14 +77,16 @@ def record_of(given: Mapping[str, object]) -> Record:
     keyspace = fields.get(KEYSPACE)
     if keyspace is not None and (type(keyspace) is not str or not keyspace):
         raise BadRecord("keyspace must be a name")
+    dumped_at_ms = None if fields.get(DUMPED_AT) is None else _whole_number(fields[DUMPED_AT], DUMPED_AT)
+    info = None if fields.get(DUMP_INFO) is None else _dump_info(fields[DUMP_INFO])
     if "siblings" not in fields:
-        return Record(key, (_version(fields),), keyspace)
+        return Record(key, (_version(fields),), keyspace, dumped_at_ms, info)
     siblings = fields["siblings"]
     if not isinstance(siblings, list) or not siblings or fields.keys() & _SIBLING:
         raise BadRecord(
             'siblings must be a non-empty list that replaces the value: {"key": "…", "siblings": [{"value": …}, …]}'
         )
-    return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace)
+    return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace, dumped_at_ms, info)
 
 
 def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> dict[str, object]:
@@ -84,12 +103,24 @@ def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> d
             place["ttl_ms"] = ttl_ms
     if several:
         fields["siblings"] = several
+    if record.dumped_at_ms is not None:
+        fields[DUMPED_AT] = record.dumped_at_ms
+    if record.info is not None:
+        fields[DUMP_INFO] = {name: value for name, value in record.info._asdict().items() if value is not None}
     return fields
 
 
 def record_line(record: Record) -> bytes:
     """Return the JSON line of a record."""
-    return json.dumps(fields_of(record), ensure_ascii=False).encode() + b"\n"
+    key, versions, keyspace, dumped_at_ms, info = record
+    if len(versions) == 1 and versions[0].ttl_ms is None and dumped_at_ms is None and info is None:
+        # Most records have this form, and formatting it directly is several times faster than encoding a dict.
+        head = "" if keyspace is None else f'"{KEYSPACE}": {_json(keyspace)}, '
+        try:
+            return f'{{{head}"key": {_json(key.decode())}, "value": {_json(versions[0].value.decode())}}}\n'.encode()
+        except UnicodeDecodeError:
+            pass
+    return _json(fields_of(record)).encode() + b"\n"
 
 
 def normalise_name(name: str) -> str:
@@ -157,6 +188,34 @@ def _sibling(given: object) -> Version:
         if fields.keys() <= _SIBLING:
             return _version(fields)
     raise BadRecord("a sibling must have a value and may have a ttl_ms")
+
+
+def _dump_info(given: object) -> DumpInfo:
+    fields = _members(given)
+    keyspaces, records = fields.get("keyspaces"), fields.get("records")
+    return DumpInfo(
+        None if keyspaces is None else {name: _settings(each) for name, each in _members(keyspaces).items()},
+        None if records is None else _whole_number(records, f"records in {DUMP_INFO}"),
+    )
+
+
+def _settings(given: object) -> Settings:
+    return {
+        name: _whole_number(value, f"{name} in {DUMP_INFO}") if isinstance(value, Number) else str(value)
+        for name, value in _members(given).items()
+    }
+
+
+def _members(given: object) -> Mapping[str, object]:
+    if not isinstance(given, dict):
+        raise BadRecord(f"{DUMP_INFO} is not as kvbus dump wrote it; remove the field")
+    return cast("Mapping[str, object]", given)
+
+
+def _whole_number(given: object, name: str) -> int:
+    if not isinstance(given, str) or not given.isdecimal() or len(given) > _MAX_DIGITS:
+        raise BadRecord(f"{name} must be a whole number, not {_compact(given)[:40]}; correct or remove the field")
+    return int(given)
 
 
 def _version(fields: Mapping[str, object]) -> Version:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvbus.cli.transfer.csv_tables import Columns, Entry, table_rows
 from kvbus.cli.transfer.file_formats import entries
 from kvbus.cli.transfer.number_formats import plain_number
-from kvbus.cli.transfer.records import FIELDS, KEYSPACE, BadRecord, Record, Version
+from kvbus.cli.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, BadRecord, DumpInfo, Record, Version
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
 
@@ -102,11 +102,17 @@ def test_non_numeric_text_is_unchanged(text: str) -> None:
 
 versions = st.builds(Version, st.binary() | st.text().map(str.encode), st.none() | st.integers(1, 1 << 46))
 keys = st.binary(min_size=1) | st.text(min_size=1).map(str.encode)
+times = st.none() | st.integers(0, 1 << 46)
+infos = st.sampled_from([None, DumpInfo({"a": {"mode": "ap", "r": 2, "w": "quorum"}}), DumpInfo(records=7)])
 
 
-@given(st.lists(st.builds(Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1))))
+@given(
+    st.lists(
+        st.builds(Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1), times, infos)
+    )
+)
 def test_records_round_trip_through_csv(records: list[Record]) -> None:
-    columns = (KEYSPACE, *FIELDS)
+    columns = (KEYSPACE, *FIELDS, *DUMP_FIELDS)
     table = ",".join(columns) + "\n" + table_rows(columns, records)
     assert [entry for _, entry in read(table)] == records
 

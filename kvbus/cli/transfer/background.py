@@ -1,0 +1,28 @@
+"""A background thread for requests, so that dump and load can encode or parse records while the nodes work."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
+_SWITCH_SECONDS = 0.0002
+
+
+@contextmanager
+def request_thread() -> Generator[Executor]:
+    """Yield an executor with one thread. Leaving the block does not wait for it, because closing the client ends it."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    executor, interval = ThreadPoolExecutor(1), sys.getswitchinterval()
+    # The thread releases the GIL at every socket call, and would by default wait 5 ms each time to get it back.
+    sys.setswitchinterval(_SWITCH_SECONDS)
+    try:
+        yield executor
+    finally:
+        executor.shutdown(wait=False)
+        sys.setswitchinterval(interval)

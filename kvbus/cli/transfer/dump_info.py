@@ -1,0 +1,96 @@
+"""The ``dump_info`` field: ``kvbus dump`` describes a dump in its first and last records, and ``kvbus load`` checks it.
+
+Source: docs/BACKUP.md, "Dump and load".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import cast
+
+from kvbus.cli.transfer.records import DumpInfo, Record, Settings
+from kvbus.core.capabilities import CONSISTENCY_SETTINGS, default_capabilities
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.system.shell_quoting import shell_word
+
+Keyspaces = Mapping[str, Mapping[str, object]]
+"""The keyspaces in a reply to ``hello``."""
+
+
+def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Iterator[list[Record]]:
+    """Describe the dump in its first and last records. Each page is held back until the next one exists."""
+    settings = {name: _settings(each) for name, each in keyspaces.items()}
+    held: list[Record] = []
+    count = 0
+    for page in pages:
+        if held:
+            yield held
+        else:
+            page[0] = page[0]._replace(info=DumpInfo(settings))
+        held, count = page, count + len(page)
+    if held:
+        held[-1] = held[-1]._replace(info=(held[-1].info or DumpInfo())._replace(records=count))
+        yield held
+
+
+def _settings(reported: Mapping[str, object]) -> Settings:
+    accepted = default_capabilities(str(reported["mode"])).settings
+    return cast("Settings", {name: reported[name] for name in ("mode", "n", *accepted) if name in reported})
+
+
+class Dumps:
+    """The descriptions that a load has found. A file may hold several dumps, and its lines may be in any order.
+
+    Attributes:
+        keyspaces: The settings of the dumped keyspaces.
+    """
+
+    def __init__(self) -> None:
+        self.keyspaces: dict[str, Settings] = {}
+        # The dumped keyspace, for each keyspace that a record names. None stands for the command's keyspace.
+        self._sources: dict[str | None, Settings] = {}
+        self._unfinished = self._records = 0
+
+    def add(self, info: DumpInfo, names_keyspaces: bool) -> None:
+        if info.keyspaces is not None:
+            self._unfinished += 1
+            self.keyspaces |= info.keyspaces
+            self._sources |= {name if names_keyspaces else None: each for name, each in info.keyspaces.items()}
+        if info.records is not None:
+            self._unfinished -= 1
+            self._records += info.records
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether the file has the first record of a dump but not its last record."""
+        return self._unfinished > 0
+
+    def advice(self, keyspace: str) -> str:
+        """Explain how to add a keyspace that the cluster lacks."""
+        command = f"kvbus keyspace add {shell_word(keyspace)}"
+        if keyspace not in self.keyspaces:
+            return f"add it ({command}; the file does not record its mode, so pass --mode cp if it was a CP keyspace)"
+        settings = self.keyspaces[keyspace]
+        # The quorums are capped at the old cluster's replication factor, so defaults are left to the new cluster.
+        copies = settings.get("n")
+        usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(copies if isinstance(copies, int) else 3)
+        changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
+        options = [f"--{name} {shell_word(str(settings[name]))}" for name in ("mode", *changed) if name in settings]
+        return f"add it ({' '.join([command, *options])})"
+
+    def notices(self, cluster: Keyspaces, default: str, records_read: int) -> Iterator[str]:
+        """Yield a message for each property of the dumped data that the load did not keep."""
+        for named, source in self._sources.items():
+            name, mode = named or default, source.get("mode")
+            if name not in cluster:
+                yield f"the dump also has the keyspace {name}, which this cluster lacks; {self.advice(name)}"
+            elif mode != cluster[name]["mode"]:
+                yield f"keys from a keyspace of mode {mode} are now in {name}, which has mode {cluster[name]['mode']}"
+            elif default_capabilities(str(mode)).uses_raft_groups:
+                yield (
+                    f"load does not keep the revisions and incr ids of {name}, so an old cas or fencing token may be "
+                    "accepted and a repeated incr counts again; to keep revisions growing, use kvbus backup and "
+                    "kvbus restore"
+                )
+        if records_read < self._records:
+            yield f"the dump had {self._records:,} records, but the file has only {records_read:,}"

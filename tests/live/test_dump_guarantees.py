@@ -1,0 +1,104 @@
+"""A load keeps expiry times and modes, detects a truncated dump, and reports the guarantees that it cannot keep."""
+
+import json
+import re
+import shlex
+from time import sleep
+
+import pytest
+
+from kvbus import Client
+from kvbus.cli.transfer.dump import open_output
+from tests.live.local_cluster import local_cluster, run_kvbus
+
+KEYSPACES = """
+[keyspaces.default]
+mode = "ap"
+[keyspaces.bank]
+mode = "cp"
+[keyspaces.latest]
+mode = "ap"
+conflicts = "newest"
+"""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("dumps") / "cluster", nodes=1, settings=KEYSPACES) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.addresses) as opened:
+        yield opened
+
+
+@pytest.fixture
+def kvbus(node):
+    return lambda *arguments: run_kvbus(*map(str, arguments), "--dir", str(node.folder))
+
+
+@pytest.mark.parametrize("name", ["dump.jsonl", "dump.csv"])
+def test_truncated_dump_is_reported(kvbus, client, tmp_path, name):
+    client.put_many({f"cut/{number}": "v" for number in range(1500)}, raise_on_error=True)
+    kvbus("dump", "cut/", "--output", file := tmp_path / name)
+    lines = file.read_bytes().splitlines(keepends=True)
+    assert (kvbus("load", file).stderr, len(lines)) == ("", 1500 + name.endswith("csv"))
+    file.write_bytes(b"".join(lines[:-1]))
+    done = kvbus("load", file)
+    assert (done.returncode, "the dump is incomplete" in done.stderr) == (1, True)
+    assert kvbus("load", file, "--partial").returncode == 0
+    file.write_bytes(b"".join([lines[0], *reversed(lines[1:5] + lines[6:])]))
+    done = kvbus("load", file)
+    assert (done.returncode, done.stderr) == (0, "kvbus: the dump had 1,500 records, but the file has only 1,499\n")
+
+
+@pytest.mark.parametrize("name", ["dump.jsonl", "dump.csv"])
+def test_expired_values_stay_expired(kvbus, client, tmp_path, name):
+    client.put("ttl/long", "v", ttl_ms=600_000)
+    client.put("ttl/both", "stays")
+    client.put("ttl/both", "expires", ctx=b"", ttl_ms=1500)
+    client.put("ttl/short", "v", ttl_ms=1500)
+    kvbus("dump", "ttl/", "--output", file := tmp_path / name)
+    sleep(1.5)
+    summary = json.loads(kvbus("load", file, "-o", "json").stdout)
+    assert (client.get("ttl/short").values, client.get("ttl/both").values) == ([], [b"stays"])
+    assert (summary["loaded"], summary["expired"]) == (2, 1)
+    assert 500_000 < client.get("ttl/long", with_ttl=True).ttl_ms <= 598_500
+    assert json.loads(kvbus("load", file, "--restart-ttls", "-o", "json").stdout)["loaded"] == 3
+
+
+@pytest.mark.parametrize("keyspace", ["bank", "latest"])
+def test_advice_recreates_a_keyspace_with_its_mode_and_settings(kvbus, client, tmp_path, keyspace):
+    client.put(f"{keyspace[0]}/only", "v", keyspace=keyspace)
+    dumped = kvbus("dump", f"{keyspace[0]}/", "--all-keyspaces").stdout
+    (file := tmp_path / "dump.jsonl").write_text(dumped.replace(f'"{keyspace}"', f'"{keyspace}2"'))
+    assert kvbus(*shlex.split(re.search(r"kvbus (keyspace add [^);]*)", kvbus("load", file).stderr)[1])).returncode == 0
+    assert kvbus("load", file).returncode == 0
+    keyspaces = client.hello()["keyspaces"]
+    assert keyspaces[f"{keyspace}2"] == keyspaces[keyspace]
+
+
+def test_load_reports_lost_revisions_and_a_changed_mode(kvbus, client, tmp_path):
+    client.put("rev/a", "v", keyspace="bank")
+    kvbus("dump", "rev/", "--ks", "bank", "--output", file := tmp_path / "dump.jsonl")
+    done = kvbus("load", file, "--ks", "bank")
+    assert (done.returncode, "kvbus restore" in done.stderr) == (0, True)
+    assert "of mode cp are now in default, which has mode ap" in kvbus("load", file).stderr
+
+
+@pytest.mark.parametrize("field", ['"dumped_at_ms": 1.5', '"dump_info": 3', '"dump_info": {"keyspaces": {"a": []}}'])
+def test_malformed_dump_field_is_a_bad_line(kvbus, tmp_path, field):
+    (file := tmp_path / "dump.jsonl").write_text(f'{{"key": "bad", "value": "v", {field}}}\n' * 2)
+    done = kvbus("load", file)
+    assert (done.returncode, done.stderr.count("remove the field")) == (1, 2)
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640, 0o400])
+def test_dump_keeps_the_mode_of_the_file_that_it_replaces(tmp_path, mode):
+    (file := tmp_path / "dump.jsonl").touch(mode)
+    with open_output(file) as target:
+        target.write(b"secret")
+        assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {mode}
+    assert (file.stat().st_mode & 0o777, file.read_text()) == (mode, "secret")
