@@ -99,16 +99,24 @@ def delete(
     debug: DebugOption = False,
     prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY.")] = False,
     output: OutputOption = Output.TABLE,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --prefix, list the keys and delete nothing.")
+    ] = False,
 ) -> None:
     """Delete a key.
 
     With --ctx, only the versions that you read are deleted.
     """
     context = _context(ctx)
+    if dry_run and not prefix:
+        raise typer.BadParameter("requires --prefix", param_hint="--dry-run")
     if prefix:
         if ctx is not None or receipt or debug:
             raise typer.BadParameter("cannot be combined with --ctx, --receipt or --debug", param_hint="--prefix")
-        _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
+        if dry_run:
+            _list_deletions(key, folder, connect, ks, output)
+        else:
+            _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
     with report_errors(output), connected(folder, connect, ks) as link:
         reply = link.client.delete(
@@ -117,6 +125,20 @@ def delete(
         is_kept = context == b"" and not link.is_last_write_wins()
         done = "deleted nothing (the ctx is empty) from" if is_kept else "deleted"
         _print_write(link, done, key, reply, debug, output)
+
+
+def _list_deletions(prefix: str, folder: Path | None, connect: str | None, ks: str, output: Output) -> None:
+    with report_errors(output), connected(folder, connect, ks, "topology") as link:
+        entries = link.client.scan(_bytes(prefix))
+        keys = sorted(entry.key for entry in entries)
+    if output is Output.JSON:
+        print_json({"deleted": 0, "keys": [bytes_for_json(key) for key in keys], "degraded": entries.degraded})
+        return
+    for key in keys:
+        say(readable(key))
+    print_stderr(f"dry run: {len(keys)} key{'' if len(keys) == 1 else 's'} in {ks} would be deleted")
+    if entries.degraded:
+        print_stderr("degraded: too few replicas answered, so the list may be incomplete")
 
 
 def _delete_all(
@@ -242,17 +264,22 @@ def touch(
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
+    rev: Annotated[
+        int | None, typer.Option("--rev", min=1, help="Set the TTL only if the key is at this revision (CP only).")
+    ] = None,
 ) -> None:
     """Set a key's TTL in milliseconds.
 
     The get command shows the remaining TTL.
     """
     with report_errors(output), connected(folder, connect, ks) as link:
-        is_there = link.client.touch(_bytes(key), ttl_ms, deadline_ms=deadline_ms)
+        is_there = link.client.touch(_bytes(key), ttl_ms, rev=rev, deadline_ms=deadline_ms)
         if output is Output.JSON:
             print_json({"key": bytes_for_json(_bytes(key)), "touched": is_there})
         elif is_there:
             say(f"{readable(_bytes(key))} expires in {ttl_ms / 1000:,.1f} s")
+        elif rev is not None:
+            print_stderr(f"kvbus: {readable(_bytes(key))} has no value at revision {rev} in keyspace {link.keyspace}")
         else:
             _print_not_found(link, key)
         if not is_there:
