@@ -94,7 +94,7 @@ _add_panel(
         "weight": (members.weight, "Change a node's share of the data."),
         "replicas": (members.replicas, "Raise the replication factor or add a data centre."),
         "autoscale": (autoscale.autoscale, "Add and remove nodes as the load changes."),
-        "keyspace": (keyspace.app, "Add a keyspace or change its settings."),
+        "keyspace": (keyspace.app, "Add, change or drop a keyspace."),
     },
 )
 _add_panel(

@@ -89,7 +89,7 @@ class NodeConfig:
             members=tuple(document.entries[node].member for node in document.living()),
             founders=document.founders,
             configured=self.keyspaces,
-            keyspaces={**self.keyspaces, **{keyspace.name: keyspace for keyspace in document.keyspaces}},
+            keyspaces=document.keyspaces_with(self.keyspaces),
             partitions=len(document.owners),
             raft_groups=document.raft_groups,
             replicas=document.replicas,

@@ -96,6 +96,9 @@ def _member_advice(member: Member, config: NodeConfig) -> dict[str, str]:
 def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
     for name, keyspace in config.keyspaces.items():
+        if document.generation_of(name):
+            # The keyspace was dropped. Its section must stay in the file, because the peer handshake compares it.
+            continue
         for key in mode_capabilities(keyspace.mode).settings:
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
             advice = f"run kvbus keyspace set {name} --{key} {value}"

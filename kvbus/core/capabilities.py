@@ -26,6 +26,7 @@ class Capabilities:
         replicas: The maximum number of owners that store a key, in preference order. None means that it is unknown.
         opens_keyspaces: Whether the mode implements ``Mode.open``. Otherwise, a command can add only the mode's first
             keyspace and cannot change any.
+        drops_keyspaces: Whether the mode implements ``Mode.drop`` and can run without any keyspace.
         keeps_siblings: Whether a put with an empty ``ctx`` adds a sibling, unless ``conflicts`` is ``"newest"``.
         uses_raft_groups: Whether keys are placed in Raft groups. Such a mode implements ``Mode.leaders`` and
             ``Mode.replica_states``. A cluster can use only one such mode.
@@ -40,6 +41,7 @@ class Capabilities:
     settings: tuple[str, ...] = CONSISTENCY_SETTINGS
     replicas: int | None = None
     opens_keyspaces: bool = False
+    drops_keyspaces: bool = False
     keeps_siblings: bool = False
     uses_raft_groups: bool = False
     uses_quorums: bool = False
@@ -74,11 +76,14 @@ class Capabilities:
 
 
 BUILT_IN: Mapping[str, Capabilities] = {
-    "ap": Capabilities(replicas=ALL_OWNERS, opens_keyspaces=True, keeps_siblings=True, uses_quorums=True),
+    "ap": Capabilities(
+        replicas=ALL_OWNERS, opens_keyspaces=True, drops_keyspaces=True, keeps_siblings=True, uses_quorums=True
+    ),
     "cp": Capabilities(
         settings=(),
         replicas=ALL_OWNERS,
         opens_keyspaces=True,
+        drops_keyspaces=True,
         uses_raft_groups=True,
         read_quorum="majority",
         write_quorum="majority",

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from struct import pack
+from typing import NamedTuple
 
 import mmh3
+
+from kvbus.errors import UnknownKeyspace
 
 DEFAULT_KEYSPACE = "default"
 """The keyspace that exists without any configuration. A request without ``ks`` uses it."""
@@ -27,13 +30,42 @@ def partition_of_key(engine_key: bytes) -> int:
     return engine_key[4] << 8 | engine_key[5]
 
 
-def space_of(name: str) -> int:
+def space_of_key(engine_key: bytes) -> int:
+    """Return the keyspace's number in an engine key's head."""
+    return int.from_bytes(engine_key[:4], "big")
+
+
+def key_range(space: int) -> tuple[bytes, bytes]:
+    """Return the inclusive start and the exclusive end of all engine keys of the keyspace with the number ``space``."""
+    return pack(">IH", space, 0), pack(">IH", space, 0xFFFF) + AFTER_ALL
+
+
+def space_of(name: str, generation: int = 0) -> int:
     """Return the keyspace's number in engine keys: the top 32 bits of MurmurHash3_x64_128 of its name.
 
     A hash, unlike a counter, lets nodes agree on the number without a catalogue. The configuration rejects two names
-    that have the same number.
+    that have the same number. A ``generation`` above 0 is hashed too, so a reused name never sees dropped records.
     """
-    return mmh3.hash64(name.encode(), 0, True, signed=False)[0] >> 32
+    text = f"{name}\0{generation}" if generation else name
+    return mmh3.hash64(text.encode(), 0, True, signed=False)[0] >> 32
+
+
+def keyspace_dropped(name: str) -> UnknownKeyspace:
+    """Return the error for a request whose keyspace was dropped before the request could be served."""
+    return UnknownKeyspace(f"keyspace {name} was dropped; retry only if a keyspace of that name has been added again")
+
+
+class DroppedKeyspace(NamedTuple):
+    """A keyspace that was dropped. Its name may be in use again, with a higher generation."""
+
+    name: str
+    generation: int
+    mode: str
+
+    @property
+    def space(self) -> int:
+        """The number in the engine keys of the dropped records."""
+        return space_of(self.name, self.generation)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -46,6 +78,7 @@ class Keyspace:
         availability: With ``"always"``, ``r`` and ``w`` are best-effort quorums, and a node that cannot meet them
             replies with ``degraded``. With ``"quorum"``, they are strict quorums.
         conflicts: With ``"siblings"``, clients receive all concurrent versions. With ``"newest"``, the last write wins.
+        generation: The number of earlier keyspaces of this name that were dropped.
     """
 
     name: str
@@ -55,11 +88,12 @@ class Keyspace:
     w: int | str = 2
     availability: str = "always"
     conflicts: str = "siblings"
+    generation: int = 0
     space: int = field(init=False)
     hash_prefix: bytes = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "space", space_of(self.name))
+        object.__setattr__(self, "space", space_of(self.name, self.generation))
         object.__setattr__(self, "hash_prefix", self.name.encode() + b"\x00")
 
     @property

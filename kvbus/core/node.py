@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.digests import replica_digests
+from kvbus.core.dropped_data import DroppedData
 from kvbus.core.faults import link_rules
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, DroppedKeyspace, Keyspace, keyspace_dropped
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
@@ -68,6 +70,7 @@ class ModeTable:
         capabilities: The capabilities of each installed mode, by name.
         open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
             jobs if the mode was not running yet.
+        drop_keyspace: A function that makes a mode stop serving a keyspace. It returns jobs in the same way.
     """
 
     modes: Mapping[str, Mode]
@@ -75,6 +78,7 @@ class ModeTable:
     operations: Mapping[str, Mapping[str, frozenset[str]]]
     capabilities: Mapping[str, Capabilities] = field(default_factory=lambda: BUILT_IN)
     open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None
+    drop_keyspace: Callable[[DroppedKeyspace], Mapping[str, float]] | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -133,7 +137,8 @@ class Node:
         # version.
         self._unsupported: dict[str, str] = {}
         self._update_gate()
-        self._open = mode_table.open_keyspace
+        self._open, self._drop = mode_table.open_keyspace, mode_table.drop_keyspace
+        self._dropped_data = DroppedData(self.engine, self.topology)
         self._serves_digests = serves_digests
         self._frame_modes = mode_table.frame_modes
         self._mode_of = {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
@@ -170,11 +175,13 @@ class Node:
             self._membership.step(tick, out)
             self._is_closed = self._membership.is_closed
             if tick.is_renewed:
-                self._open_keyspaces(out)
+                self._update_keyspaces(tick, out)
                 self._update_gate()
             for member in range(count, len(self.topology.members)):
                 # A new member gets the full number of gossip rounds before it is suspected.
                 self.gossip.record_link_up(NodeIndex(member))
+        if self.topology.dropped_spaces:
+            self._dropped_data.step(tick, out)
         tick.fell_silent = self.links.look_ahead(tick.now)
         if tick.jobs or tick.gossip:
             self._step_gossip(tick, out)
@@ -199,13 +206,38 @@ class Node:
     def _is_rebuilt(self) -> bool:
         return self._readiness.has_current_topology() and not self._mode_lacks_data()
 
-    def _open_keyspaces(self, out: Effects) -> None:
-        """Open the keyspaces that were added or reconfigured after the cluster was created."""
+    def _update_keyspaces(self, tick: Tick, out: Effects) -> None:
+        """Apply the keyspaces that were dropped, added or reconfigured after the cluster was created."""
+        for dropped in self.topology.state.dropped:
+            if self._drop is not None:
+                out.new_jobs |= self._drop(dropped)
         for keyspace in self.topology.state.keyspaces:
             if self.keyspaces.get(keyspace.name) != keyspace and self._open is not None:
                 out.new_jobs |= self._open(keyspace)
-                self._mode_of[keyspace.name] = keyspace.mode
-                self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
+        before, self._mode_of = self._mode_of, {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
+        self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
+        if gone := {name for name, mode in before.items() if self._mode_of.get(name) != mode}:
+            tick.requests, self._held_requests = map(
+                partial(self._reject_dropped, out), (tick.requests, self._held_requests)
+            )
+            for scans in (tick.scans, self._held_scans):
+                for scan in [scan for scan in scans if scan.keyspace in gone]:
+                    scans.remove(scan)
+                    out.fail(scan.call, keyspace_dropped(scan.keyspace))
+
+    def _reject_dropped(self, out: Effects, requests: list[RequestColumns]) -> list[RequestColumns]:
+        """Reject the operations that were parsed for a keyspace that no longer exists, and return the others.
+
+        If the name has been reused in the same mode, the operations are valid for the new keyspace.
+        """
+        kept: list[RequestColumns] = []
+        for columns in requests:
+            mode = self.modes.get(self._mode_of.get(columns.keyspace, ""))
+            if mode is not None and all(call.token_name == mode.token_name for call in columns.calls):
+                kept.append(columns)
+            else:
+                _reject_columns(columns, keyspace_dropped(columns.keyspace), out)
+        return kept
 
     def _serve(self, tick: Tick, out: Effects) -> None:
         for request in tick.node_requests:
@@ -227,7 +259,10 @@ class Node:
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
-            if requests := held.release(answered, tick.now):
+            requests = held.release(answered, tick.now)
+            if requests and self.topology.dropped_spaces:
+                requests = self._reject_dropped(out, requests)
+            if requests:
                 following = Tick(tick.now, tick.wall_ms)
                 following.requests, following.is_stopping = requests, tick.is_stopping
                 self._serve(following, out)
@@ -318,11 +353,14 @@ class Node:
         return parts
 
     def _hold_during_startup(self, tick: Tick, out: Effects) -> None:
-        """Queue client requests until this node is connected to all other members or the start-up wait times out."""
+        """Queue client requests until this node is connected to all other members or the start-up wait times out.
+
+        The node also waits for a newer topology that a member is known to have, since it may have dropped a keyspace.
+        """
         self._startup_deadline = min(self._startup_deadline, tick.now + _STARTUP_WAIT_SECONDS)
         self.starting = (
             tick.now < self._startup_deadline
-            and self.topology.living & ~self.links.reachable() != 0
+            and (self.topology.living & ~self.links.reachable() | self._readiness.peers_ahead()) != 0
             and not (self.stopping or self.links.rejected_reason)
         )
         requests, scans = self._held_requests + tick.requests, self._held_scans + tick.scans
@@ -467,6 +505,7 @@ class Node:
                     "preset": keyspace.preset,
                     "availability": keyspace.availability,
                     "conflicts": keyspace.conflicts,
+                    **({"generation": keyspace.generation} if keyspace.generation else {}),
                 }
                 for keyspace in keyspaces
             },

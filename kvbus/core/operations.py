@@ -116,6 +116,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "cancel", "preview")),
     "admin.weigh": OperationSpec("membership", "admin", ("name", "weight", "preview")),
     "admin.replicas": OperationSpec("membership", "admin", ("replicas", "preview")),
+    "admin.drop_keyspace": OperationSpec("membership", "admin", ("name", "generation")),
     # This operation also accepts the settings that belong to a feature.
     "admin.keyspace": OperationSpec("membership", "admin", ("name", "mode", "r", "w", "availability", "conflicts")),
 }

@@ -265,6 +265,7 @@ def assemble(
             operations=served.operations,
             capabilities=served.capabilities,
             open_keyspace=served.open,
+            drop_keyspace=served.drop,
         ),
         protocols=ClusterProtocols(
             gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate

@@ -110,12 +110,14 @@ class DataDirectory:
     def _record_document(self, document: Document) -> None:
         """Prevent earlier versions of kvbus from opening the directory, and record the modes of new keyspaces.
 
-        A keyspace's mode must be recorded before any of its data is written.
+        A keyspace's mode must be recorded before any of its data is written. Only the first keyspace of each name is
+        recorded, because the configuration file cannot define a later one.
         """
-        modes = {keyspace.name: keyspace.mode for keyspace in document.keyspaces if keyspace.mode != "ap"}
+        first = [keyspace for keyspace in document.keyspaces if not keyspace.generation]
+        modes = {keyspace.name: keyspace.mode for keyspace in first if keyspace.mode != "ap"}
         served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
         # A new keyspace may have the name of one that was removed from the configuration file.
-        added = {keyspace.name for keyspace in document.keyspaces} - served
+        added = {keyspace.name for keyspace in first} - served
         modes = {name: mode for name, mode in self.identity.modes.items() if name not in added} | modes
         noted = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
         if noted != self.identity:
@@ -132,7 +134,8 @@ class DataDirectory:
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
         """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.record_modes`."""
-        self.identity = self._identity_file.record_modes(self.identity, modes, has_keys)
+        first = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
+        self.identity = self._identity_file.record_modes(self.identity, first, has_keys)
 
     def save_lease(self, assembly: Assembly) -> None:
         """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""

@@ -1,4 +1,4 @@
-"""The registry of a node's modes and keyspaces. Both can be added while the node is running."""
+"""The registry of a node's modes and keyspaces. Both can change while the node is running."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from kvbus.core.capabilities import Capabilities
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.membership.readiness import Readiness
 from kvbus.plugins import capabilities_of
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
@@ -46,7 +46,8 @@ class ServedModes:
         self.frame_modes: dict[int, str] = {}
         self.operations: dict[str, Mapping[str, frozenset[str]]] = {}
         self.served: dict[str, ServedKeyspace] = {}
-        for name, plugin in {each.mode: find_mode(each.mode) for each in keyspaces.values()}.items():
+        names = [each.mode for each in keyspaces.values()] + [each.mode for each in context.topology.state.dropped]
+        for name, plugin in {name: find_mode(name) for name in names}.items():
             self._create(name, plugin)
         for keyspace in keyspaces.values():
             self._serve(keyspace)
@@ -60,9 +61,28 @@ class ServedModes:
         elif self.capabilities[keyspace.mode].opens_keyspaces:
             self.modes[keyspace.mode].open(keyspace)
         self._serve(keyspace)
-        mode = self.modes[keyspace.mode]
+        return self._jobs(keyspace.mode) if is_new else {}
+
+    def drop(self, dropped: DroppedKeyspace) -> Mapping[str, float]:
+        """Stop serving a dropped keyspace. If this creates a new mode, return that mode's periodic jobs.
+
+        A mode outlives its last keyspace, because its Raft groups must keep following the topology. It therefore also
+        starts on a node that was down for the whole life of the keyspace.
+        """
+        keyspace = self.keyspaces.get(dropped.name)
+        if keyspace is not None and keyspace.generation == dropped.generation:
+            del self.keyspaces[dropped.name], self.served[dropped.name]
+            self.modes[keyspace.mode].drop(keyspace)
+            self._context.changes.lose()
+        if dropped.mode in self.modes:
+            return {}
+        self._create(dropped.mode, self._find_mode(dropped.mode))
+        return self._jobs(dropped.mode)
+
+    def _jobs(self, name: str) -> Mapping[str, float]:
+        mode = self.modes[name]
         # A mode that does not inherit from the port may have no such method.
-        return mode.jobs() if is_new and hasattr(mode, "jobs") else {}
+        return mode.jobs() if hasattr(mode, "jobs") else {}
 
     def leaders(self, keyspace: Keyspace) -> Collection[int] | None:
         """Return the partitions whose leader this node knows, or None if the keyspace's mode has no leaders."""

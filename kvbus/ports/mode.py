@@ -151,6 +151,20 @@ class Mode(Protocol):
         told = f"mode {keyspace.mode} cannot add or change keyspaces at run time"
         raise NotImplementedError(told)
 
+    def drop(self, keyspace: Keyspace) -> None:
+        """Stop serving a keyspace and end the background work on it. The node removes the keyspace's records.
+
+        The node calls this method only if the plug-in declares the capability ``drops_keyspaces``.
+
+        Args:
+            keyspace: The keyspace, which is no longer in the context's ``keyspaces``.
+
+        Raises:
+            NotImplementedError: The mode does not support dropping keyspaces.
+        """
+        message = f"mode {keyspace.mode} cannot drop keyspaces"
+        raise NotImplementedError(message)
+
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition as known to this node. A leaderless mode returns an empty mapping."""
         return {}

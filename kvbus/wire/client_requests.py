@@ -81,6 +81,10 @@ class Intake:
         """Start accepting requests for another keyspace."""
         self._keyspaces[name] = keyspace
 
+    def drop(self, name: str) -> None:
+        """Stop accepting requests for a keyspace."""
+        del self._keyspaces[name]
+
     def add(self, origin: ClientOrigin | PeerOrigin, body: bytes, waited_ms: int = 0) -> None:
         """Parse one request body into this tick's columns, or reject it with an error code.
 

@@ -1,7 +1,8 @@
-"""``kvbus keyspace``: add keyspaces to a running cluster and change their consistency settings."""
+"""``kvbus keyspace``: add, change and drop the keyspaces of a running cluster."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
@@ -10,12 +11,12 @@ import typer
 
 from kvbus.cli.connection import connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import Output, print_json, report_errors, say
+from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import BadRequest
+from kvbus.errors import BadRequest, ConfigError
 
-app = typer.Typer(help="Add keyspaces to a running cluster or change their settings.", no_args_is_help=True)
+app = typer.Typer(help="Add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
 _DEADLINE_MS = 15_000
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
@@ -75,6 +76,39 @@ def change(
     """
     given = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
     _request_change(name, given, folder, connect, output, is_new=False)
+
+
+@app.command()
+def drop(
+    name: NameArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Drop a keyspace and permanently delete its data on all nodes.
+
+    The name can be added again afterwards, in either mode.
+    """
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
+        if name not in link.keyspaces:
+            raise BadRequest(f"there is no keyspace {name}; there are: {', '.join(link.keyspaces)}")
+        if not yes:
+            _confirm_drop(name, str(link.hello["cluster"]))
+        fields = {"name": name, "generation": link.keyspaces[name].get("generation", 0)}
+        link.client.admin("drop_keyspace", fields, deadline_ms=_DEADLINE_MS)
+    if output is Output.JSON:
+        print_json({"keyspace": name})
+    else:
+        say(f"dropped keyspace {name}; the nodes free its disk space in the background")
+
+
+def _confirm_drop(name: str, cluster: str) -> None:
+    if not sys.stdin.isatty():
+        raise ConfigError(f"dropping {name} permanently deletes its data; add --yes to confirm")
+    print_stderr(f"This permanently deletes all data of keyspace {name} in cluster {cluster}.")
+    if typer.prompt("Type the keyspace's name to confirm", default="", show_default=False, err=True) != name:
+        raise ConfigError(f"nothing was dropped; to confirm, type {name}")
 
 
 def _quorum(given: str | None) -> int | str | None:

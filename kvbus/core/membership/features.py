@@ -40,6 +40,7 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
 
 CANCEL_LEAVE = "cancel_leave"
 RAISE_REPLICAS = "raise_replicas"
+DROP_KEYSPACE = "drop_keyspace"
 
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
@@ -47,6 +48,7 @@ FEATURES: dict[str, Feature] = {
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
+    DROP_KEYSPACE: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

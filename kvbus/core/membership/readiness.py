@@ -82,14 +82,17 @@ class Readiness:
         A node with an intact data directory assumes that its document is current unless a connected peer has a newer
         document. Members that are down therefore do not make such a node unready.
         """
-        others = self._others()
-        ahead = others & mask_of([peer for peer, epoch in self._epochs.items() if epoch > self._topology.epoch])
+        others, ahead = self._others(), self.peers_ahead()
         if self.is_rebuilding:
             return not ahead and self._has_heard_every_majority(others)
         if self._is_copy and others and not self._accepted_by:
             # Only a peer can tell whether the node has run since the copy was made.
             return False
         return not ahead & self._links.reachable()
+
+    def peers_ahead(self) -> int:
+        """Return a bit mask of the peers whose handshake showed a newer topology than this node has."""
+        return self._others() & mask_of([peer for peer, epoch in self._epochs.items() if epoch > self._topology.epoch])
 
     def _others(self) -> int:
         return self._topology.living & ~(1 << self._links.me)

@@ -15,7 +15,14 @@ from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import CANCEL_LEAVE, MODE_PREFIX, RAISE_REPLICAS, gated_settings, how_to_get
+from kvbus.core.membership.features import (
+    CANCEL_LEAVE,
+    DROP_KEYSPACE,
+    MODE_PREFIX,
+    RAISE_REPLICAS,
+    gated_settings,
+    how_to_get,
+)
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
 from kvbus.core.topology import changes
@@ -25,6 +32,7 @@ from kvbus.core.topology.replication_factor import ReplicationFactor, raise_repl
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
 MEMBER_OPERATIONS = in_scope("membership")
+KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
 _MAX_REPLICAS, _MAX_WEIGHT = 255, 1e9
@@ -76,8 +84,12 @@ class ChangeRequests:
         if op == "admin.replicas":
             return partial(self._gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields)))
         name = _text(fields, "name")
+        # The request concerns the keyspace that has the name now, even if the name is reused before it is decided.
+        generation = self._keyspaces[name].generation if name in self._keyspaces else None
         if op == "admin.keyspace":
-            return partial(self._set_keyspace, name, fields)
+            return partial(self._set_keyspace, name, None if "mode" in fields else generation, fields)
+        if op == "admin.drop_keyspace":
+            return partial(self._gated, DROP_KEYSPACE, partial(self._drop, name, _generation(fields, generation)))
         if op == "admin.join":
             self._check_joining_config(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
@@ -103,6 +115,7 @@ class ChangeRequests:
     def raft_mode(self, document: Document) -> str | None:
         """Return the mode with Raft groups that this node serves or that ``document`` uses, if there is one."""
         modes = [keyspace.mode for keyspace in (*self._keyspaces.values(), *document.keyspaces)]
+        modes += [each.mode for each in document.dropped]
         return next((mode for mode in modes if self._installed.get(mode, Capabilities()).uses_raft_groups), None)
 
     def restore_modes(self, document: Document) -> Document:
@@ -145,14 +158,36 @@ class ChangeRequests:
 
     def _keyspaces_in(self, document: Document) -> dict[str, Keyspace]:
         """Return all keyspaces of ``document``, including those that only the configuration defines."""
-        return {**self._keyspaces, **{each.name: each for each in self.with_served_modes(document).keyspaces}}
+        return self.with_served_modes(document).keyspaces_with(self._keyspaces)
+
+    def _drop(self, name: str, generation: int | None, document: Document) -> Document:
+        keyspaces = self._keyspaces_in(document)
+        keyspace = keyspaces.get(name)
+        if keyspace is None:
+            if document.generation_of(name) > (generation or 0):
+                return document
+            raise BadRequest(f"there is no keyspace {name[:64]!r}; there are: {', '.join(keyspaces)}")
+        if generation not in (None, keyspace.generation):
+            raise BadRequest(
+                f"{name} has been dropped and added again, and now has generation {keyspace.generation}; repeat the "
+                "command only if you want to drop the new keyspace too"
+            )
+        if not self._installed[keyspace.mode].drops_keyspaces:
+            raise Unsupported(f"mode {keyspace.mode} cannot drop keyspaces; delete the keys instead")
+        if len(keyspaces) == 1:
+            raise BadRequest(f"{name} is the only keyspace; add another one first")
+        return changes.drop_keyspace(document, keyspace)
 
     def _raise_replicas(self, replicas: ReplicationFactor, document: Document) -> Document:
         keyspaces = self._keyspaces_in(document).values()
         return raise_replicas(document, replicas, [ks for ks in keyspaces if self._installed[ks.mode].uses_quorums])
 
-    def _set_keyspace(self, name: str, fields: Mapping[str, object], document: Document) -> Document:
+    def _set_keyspace(
+        self, name: str, generation: int | None, fields: Mapping[str, object], document: Document
+    ) -> Document:
         """Add a keyspace or change its settings. Settings that the request omits keep their values in ``document``."""
+        if generation is not None and generation < document.generation_of(name):
+            raise BadRequest(f"{name} has been dropped; add it again with kvbus keyspace add")
         keyspaces = self._keyspaces_in(document)
         known = keyspaces.get(name)
         requested = _text(fields, "mode", "ap" if known is None else known.mode)
@@ -163,9 +198,10 @@ class ChangeRequests:
             )
         if _NAME.fullmatch(name) is None:
             raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
-        base = known or Keyspace(name=name, mode=mode)
-        if colliding := next((each for each in keyspaces.values() if each.space == base.space and each != known), None):
-            raise BadRequest(f"{name} has the same hash as {colliding.name}; choose another name")
+        base = known or Keyspace(name=name, mode=mode, generation=document.generation_of(name))
+        names = {each.space: each.name for each in keyspaces.values() if each != known}
+        if colliding := (names | {each.space: each.name for each in document.dropped}).get(base.space):
+            raise BadRequest(f"{name} has the same hash as {colliding}; choose another name")
         if mode not in self._installed or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
             self._gate.require_mode(mode, self._installed, document)
         capabilities = self._installed[mode]
@@ -178,8 +214,10 @@ class ChangeRequests:
             w=_replicas(fields, "w", base.w),
             availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
+            generation=base.generation,
         )
-        is_first = all(each.mode != mode for each in keyspaces.values())
+        # A mode keeps running after its last keyspace has been dropped.
+        is_first = mode not in [each.mode for each in keyspaces.values()] + [each.mode for each in document.dropped]
         if is_first:
             self._check_first_keyspace(mode, document)
         gated: dict[str, Any] = {
@@ -253,6 +291,15 @@ def _replication_factor(fields: Mapping[str, object]) -> ReplicationFactor:
             f"replicas must be a positive number, or one for each data centre, and at most {_MAX_REPLICAS} in total"
         )
     return cast("ReplicationFactor", found)
+
+
+def _generation(fields: Mapping[str, object], absent: int | None) -> int | None:
+    found = fields.get("generation")
+    if found is None:
+        return absent
+    if type(found) is not int or found < 0:
+        raise BadRequest("generation must be an unsigned integer")
+    return found
 
 
 def _weight(fields: Mapping[str, object]) -> float:

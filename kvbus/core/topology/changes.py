@@ -14,6 +14,7 @@ change.
 ``finish_moves``           Records that a target node has all data of the previous owners.
 ``finish_decommission``    Removes a decommissioned member that no longer owns or holds any data.
 ``set_keyspace``           Adds a keyspace or changes its settings.
+``drop_keyspace``          Removes a keyspace and its data.
 =========================  ====================================================================================
 
 Operators request the changes that set a new intended placement (``goal``). The nodes concerned propose
@@ -26,8 +27,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import needed_by
+from kvbus.core.keyspace import DroppedKeyspace, Keyspace
+from kvbus.core.membership.features import DROP_KEYSPACE, needed_by
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.topology.document import Document, Entry, Move, Rows
 from kvbus.core.topology.member import Member
@@ -261,14 +262,26 @@ def set_keyspace(document: Document, keyspace: Keyspace) -> Document:
     return replace(document.next(), keyspaces=(*others, keyspace), features=features)
 
 
+def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
+    """Remove a keyspace. Each member deletes the keyspace's records when it learns the document."""
+    return replace(
+        document.next(),
+        keyspaces=tuple(each for each in document.keyspaces if each.name != keyspace.name),
+        dropped=(*document.dropped, DroppedKeyspace(keyspace.name, keyspace.generation, keyspace.mode)),
+        features=tuple(sorted({*document.features, DROP_KEYSPACE})),
+    )
+
+
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:
     """Return ``document``, under the same epoch, with mode cp for every keyspace that has it in ``modes``.
 
     Earlier versions could decide a document that turned a CP keyspace into an AP one. Such a keyspace's records are
-    still CP records, which the AP mode cannot read.
+    still CP records, which the AP mode cannot read. A reused name may have another mode, so it is exempt.
     """
     keyspaces = tuple(
-        Keyspace(name=each.name, mode="cp") if each.mode != "cp" and modes.get(each.name) == "cp" else each
+        Keyspace(name=each.name, mode="cp")
+        if each.mode != "cp" and not each.generation and modes.get(each.name) == "cp"
+        else each
         for each in document.keyspaces
     )
     return document if keyspaces == document.keyspaces else replace(document, keyspaces=keyspaces)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, cast
 from zlib import crc32
 
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.membership.features import FEATURES, MODE_PREFIX, gated_settings, gated_values
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
@@ -95,6 +95,17 @@ class Document:
     """The features that every member must support. Features are never removed, because stored data may need them."""
     founding_replicas: int | Mapping[str, int] | None = None
     """The replication factor with which the cluster was created, if ``replicas`` has been raised since."""
+    dropped: tuple[DroppedKeyspace, ...] = ()
+    """All keyspaces that were ever dropped, oldest first. A member may return with their records at any time."""
+
+    def generation_of(self, name: str) -> int:
+        """Return the generation of the keyspace that has, or will next have, this name."""
+        return sum(each.name == name for each in self.dropped)
+
+    def keyspaces_with(self, others: Mapping[str, Keyspace]) -> dict[str, Keyspace]:
+        """Return the document's keyspaces by name, together with those ``others`` that it has not dropped."""
+        kept = {name: each for name, each in others.items() if each.generation >= self.generation_of(name)}
+        return kept | {each.name: each for each in self.keyspaces}
 
     def living(self) -> list[NodeIndex]:
         """Return the members that have not been removed."""
@@ -192,6 +203,7 @@ class Document:
             **({"keyspaces": [_keyspace_fields(each) for each in self.keyspaces]} if self.keyspaces else {}),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"features": self.features} if self.features else {}),
+            **({"dropped": [each._asdict() for each in self.dropped]} if self.dropped else {}),
             **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
@@ -215,6 +227,7 @@ def decode_document(data: bytes) -> Document:
             raise ValueError(f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus")
         members = cast("list[dict[str, object]]", fields["members"])
         moves = cast("list[tuple[int, int, int | None, int]]", fields["moves"])
+        dropped = tuple(DroppedKeyspace(**each) for each in cast("list[dict[str, Any]]", fields.get("dropped", [])))
         return Document(
             epoch=Epoch(int(cast("int", fields["epoch"]))),
             entries=tuple(
@@ -236,9 +249,12 @@ def decode_document(data: bytes) -> Document:
             },
             least=Epoch(int(cast("int", fields["least"]))),
             grown=Epoch(int(cast("int", fields["grown"]))),
-            keyspaces=tuple(_keyspace(each) for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))),
+            keyspaces=tuple(
+                _keyspace(each, dropped) for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))
+            ),
             raft_groups=cast("int | None", fields.get("raft_groups")),
             features=features,
+            dropped=dropped,
             founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -249,7 +265,7 @@ def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:
     return {name: getattr(keyspace, name) for name in KEYSPACE_SETTINGS} | gated_values(keyspace)
 
 
-def _keyspace(fields: Mapping[str, object]) -> Keyspace:
+def _keyspace(fields: Mapping[str, object], dropped: Iterable[DroppedKeyspace]) -> Keyspace:
     gated: dict[str, Any] = {name: value for name, value in fields.items() if name not in KEYSPACE_SETTINGS}
     if unknown := [
         f"{name} = {value!r}" for name, value in gated.items() if value not in gated_settings().get(name, ())
@@ -262,6 +278,7 @@ def _keyspace(fields: Mapping[str, object]) -> Keyspace:
         w=cast("int | str", fields["w"]),
         availability=str(fields["availability"]),
         conflicts=str(fields["conflicts"]),
+        generation=sum(each.name == fields["name"] for each in dropped),
         **gated,
     )
 

@@ -23,7 +23,7 @@ from kvbus.core.membership.gossip import GOSSIP_JOB
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
-from kvbus.core.topology.change_requests import ChangeRequests
+from kvbus.core.topology.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
 from kvbus.core.topology.paxos import (
@@ -149,7 +149,7 @@ class Membership:
             ClientError: The request is invalid or unsupported, or too many changes are waiting.
         """
         requested = self._change_requests.parse(call.op, fields)
-        if call.op != "admin.keyspace" and (
+        if call.op not in KEYSPACE_OPERATIONS and (
             fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
             raise Unsupported(f"keyspaces of mode {', '.join(fixed)} cannot move to other nodes yet")

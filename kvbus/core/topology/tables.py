@@ -34,6 +34,7 @@ class Topology:
         owners: The short ids of each partition's replicas, in preference order.
         group_of: The index in ``groups`` of each partition's :class:`ReplicaSet`. Operations on different partitions
             with the same replicas can share a batch.
+        dropped_spaces: The numbers that dropped keyspaces had in engine keys.
         raft_group_of: The Raft group of each partition.
         raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
             precede all others.
@@ -130,6 +131,7 @@ class Topology:
         self.epoch = state.epoch
         self.members = tuple(entry.member for entry in state.entries)
         self.replicas = state.replicas
+        self.dropped_spaces = frozenset(each.space for each in state.dropped)
         self.owners = state.owners
         self.living = mask_of(state.living())
         self.index.clear()

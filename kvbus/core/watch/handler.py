@@ -16,7 +16,7 @@ from typing import cast
 
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.change_log import ChangeLog
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace, keyspace_dropped
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -168,10 +168,12 @@ class Watches:
         return None
 
     def _fail_moved(self, out: Effects) -> None:
-        """Fail the watches on partitions whose replica has left this node."""
+        """Fail the watches on dropped keyspaces, and on partitions whose replica has left this node."""
         here = {name: partition_mask(self._local_partitions(keyspace)) for name, keyspace in self._keyspaces.items()}
         for watch in self._waiting.all():
-            if watch.heads.partitions & ~here[watch.keyspace.name]:
+            if watch.keyspace.space in self._topology.dropped_spaces:
+                self._fail(watch, keyspace_dropped(watch.keyspace.name), out)
+            elif watch.heads.partitions & ~here[watch.keyspace.name]:
                 self._fail(watch, StaleEpoch(_MOVED), out)
 
     def _fail_leaderless(self, out: Effects) -> None:

@@ -15,14 +15,14 @@ from typing import cast
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, keyspace_dropped
 from kvbus.core.locator import Locator
 from kvbus.core.ordering.duplicate_filter import ForwardFilter
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError
+from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError, UnknownKeyspace
 from kvbus.ports.mode import Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
@@ -155,6 +155,11 @@ class CpMode(Mode):
         self._keyspaces[keyspace.name] = keyspace
         self._locators[keyspace.name] = Locator(self._context.topology, keyspace)
 
+    def drop(self, keyspace: Keyspace) -> None:
+        """Stop serving a keyspace. The Raft logs stay, so revisions keep growing if the name is reused."""
+        del self._keyspaces[keyspace.name], self._locators[keyspace.name]
+        self._replicas.snapshots.exclude(keyspace)
+
     @property
     def can_move(self) -> bool:
         """Whether partitions can move between nodes."""
@@ -263,6 +268,10 @@ class CpMode(Mode):
             self._respond_to_peer(peer, head, NotLeader(None, False), 0, now, out)
             return
         reply = partial(self._respond_to_peer, peer, head)
+        if group_request.space in self._context.topology.dropped_spaces:
+            error = UnknownKeyspace("the keyspace was dropped; retry only if its name has been added again")
+            reply([error] * len(group_request.keys), 0, now, out)
+            return
         self._requests.begin(group_request, reply, now, self._output, out, from_peer=True)
 
     def _transfer_leadership(self, now: float, number: int) -> None:
@@ -325,7 +334,11 @@ class CpMode(Mode):
 
         Stale reads are served locally if possible.
         """
-        locator, group_of = self._locators[columns.keyspace], self._context.topology.raft_group_of
+        locator, group_of = self._locators.get(columns.keyspace), self._context.topology.raft_group_of
+        if locator is None:
+            # The operations were waiting in a batch, or for a local read, when the keyspace was dropped.
+            self._calls.answer(columns, 0, begun, [keyspace_dropped(columns.keyspace)] * len(columns.keys), 0, now, out)
+            return
         for part, group_request in split_operations(columns, locator, group_of, self._context.limits):
             reply = partial(self._calls.answer, part, group_request.group, begun)
             answers = self._read_stale(group_request, now, out) if columns.options.stale else None

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, keyspace_dropped, space_of_key
 from kvbus.core.locator import Located, Locator
 from kvbus.core.quorum import ReplicaSet, Requirement, requirement
 from kvbus.core.request import Options, PeerOrigin, RequestColumns, ScanRequest
@@ -83,6 +83,11 @@ class Coordinator:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
         self._intake.open(keyspace.name, ServedKeyspace("ap", TOKEN, OPERATIONS))
+
+    def drop(self, keyspace: Keyspace) -> None:
+        """Stop serving a keyspace."""
+        del self._locators[keyspace.name]
+        self._intake.drop(keyspace.name)
 
     @property
     def is_open(self) -> bool:
@@ -166,7 +171,9 @@ class Coordinator:
     def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
         """Continue touches whose read is complete. Their replicas may have changed, so they are located again."""
         columns, touched = touch_records(batch, records, self.answers, now, wall_ms, out)
-        if touched:
+        if touched and batch.keyspace.space in self._topology.dropped_spaces:
+            self.answers.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
+        elif touched:
             for located, required in self._locate(columns, batch.keyspace, False, now, out):
                 keys = located.engine_keys
                 versions = Versions(located, [None] * len(keys), [touched[key] for key in keys], wall_ms)
@@ -210,8 +217,9 @@ class Coordinator:
             self.answers.fail(columns.select(from_peers), refusal, 0.0, out)
             columns = columns.select(ours)
         coordinator = self.forwarding.coordinator(located.replicas, now)
+        space = space_of_key(located.engine_keys[0])
         for part in split_requests(columns, self._limits):
-            self.forwarding.start(self._new_batch(), coordinator, part, now, out)
+            self.forwarding.start(self._new_batch(), coordinator, space, part, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         keyspace = self._keyspaces[scan.keyspace]
@@ -234,4 +242,9 @@ class Coordinator:
         self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
         for call in self._intake.drain_into(forwarded):
             self.answers.finish(call, out)
-        tick.requests = [*tick.requests, *forwarded.requests]
+        for columns in forwarded.requests:
+            # The request names its keyspace, but the name may have been reused. Earlier versions send no number.
+            if head.space in (0, self._keyspaces[columns.keyspace].space):
+                tick.requests = [*tick.requests, columns]
+            elif (admitted := self._admit(columns, tick.now, out)) is not None:
+                self.answers.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)

@@ -63,9 +63,12 @@ class Forwarder:
         return candidates[-1] if candidates else None
 
     def start(
-        self, batch_id: BatchId, peer: NodeIndex | None, columns: RequestColumns, now: float, out: Effects
+        self, batch_id: BatchId, peer: NodeIndex | None, space: int, columns: RequestColumns, now: float, out: Effects
     ) -> None:
-        """Send the operations to ``peer``, or fail them with ``no_quorum`` if ``peer`` is None."""
+        """Send the operations to ``peer``, or fail them with ``no_quorum`` if ``peer`` is None.
+
+        ``space`` is the number of their keyspace.
+        """
         if peer is None:
             error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
             self._answers.fail(columns, error, 0.0, out)
@@ -74,7 +77,7 @@ class Forwarder:
         deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, SWEEP_SECONDS))
         self.open[batch_id] = ForwardedBatch(peer, columns, now, deadline)
         self._alarm.wake_by(deadline)
-        head = pack_head(FORWARD, space=0, batch=batch_id, epoch=self._topology.epoch)
+        head = pack_head(FORWARD, space=space, batch=batch_id, epoch=self._topology.epoch)
         out.send_peer(peer, head + _request_body(batch_id, columns))
         self._links.sent(peer, now)
 

@@ -75,6 +75,9 @@ class AntiEntropy:
         # A frame is sent in one piece, so under a rate limit it may hold at most one second's worth of bytes.
         self._frame_bytes = context.repair_far_bytes_s
         self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
+        spaces = [each.space for each in keyspaces.values()]
+        # The number for requests that must name an AP keyspace but concern no keys. That keyspace may be a dropped one.
+        self.any_space = (spaces or [each.space for each in context.topology.state.dropped])[0]
         self._far = CrossDcPairs(context.me, context.topology)
         self._shared = self._shared_partitions()
         self.trees = MerkleTrees(replica)
@@ -183,6 +186,13 @@ class AntiEntropy:
         """
         if head.kind not in frames.REQUESTS:
             raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
+        if head.space in self._topology.dropped_spaces:
+            if head.kind == frames.WANTED and not frames.read_wanted(frame):
+                # The request only confirms that earlier frames were delivered.
+                self._background.begin(_SERVING, peer, self._serve_wanted([]), out, urgent=True, answers=head.batch)
+            else:
+                out.send_peer(peer, self._background.refusal(head.batch))
+            return
         if head.kind == frames.EQUAL:
             self._replica.uncompared &= ~(1 << peer)
             self._background.begin(_SERVING, peer, self._serve_wanted([]), out, urgent=True, answers=head.batch)
@@ -338,7 +348,7 @@ class AntiEntropy:
     def _replay_hints(self, missed: list[bytes]) -> Work:
         # First send an empty request, which the peer answers only once its end of the link is up. Until then, its
         # acknowledgements of the replayed writes would be lost.
-        yield PeerRequest(frames.WANTED, next(iter(self._keyspaces.values())).space, pack_full_column([]))
+        yield PeerRequest(frames.WANTED, self.any_space, pack_full_column([]))
         yield from self._send_records(missed)
         return b""
 

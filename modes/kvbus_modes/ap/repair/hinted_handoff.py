@@ -77,7 +77,7 @@ class HintedHandoff:
         before, self._owners = self._owners, self._owners_elsewhere()
         for partition, move in self._topology.state.moves.items():
             heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
-            if move.source == self._me and heads[0] not in before:
+            if move.source == self._me and heads and heads[0] not in before:
                 self._targets.update(dict.fromkeys(heads, move.target))
         self._targets = {head: target for head, target in self._targets.items() if target in self._owners.get(head, ())}
         self._delivered_to = {

@@ -80,9 +80,7 @@ class TombstoneCollector:
         # Maps each member to the time of its last COLLECT request. All frames that this node sent before that time must
         # be delivered before the member's second round.
         self._asked_at: dict[NodeIndex, float] = {}
-        self._deliveries = DeliveryTracker(
-            background, next(ks.space for ks in context.keyspaces.values() if ks.mode == "ap")
-        )
+        self._deliveries = DeliveryTracker(background, anti_entropy.any_space)
         # The records that all members agreed to in both rounds.
         self._to_purge: list[Fingerprints] = []
         # The mask of the member whose response is awaited, and the mask of the members that blocked the last attempt.

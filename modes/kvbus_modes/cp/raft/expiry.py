@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 
-from kvbus.core.keyspace import AFTER_KEYS
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.raft.entries import expiry_of
@@ -55,8 +55,11 @@ class Expiry:
                 return 0, []
             self._group, self._starts, self._next[due] = due, list(self._heads(due)), inf
         group, found = self._group, list[bytes]()
+        if not self._starts:
+            # All CP keyspaces have been dropped.
+            return group, found
         start = self._starts[0]
-        head = next(each for each in self._heads(group) if start.startswith(each))
+        head = start[:ENGINE_HEAD_BYTES]
         try:
             # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and
             # must outlive the TTL of their counters.

@@ -395,10 +395,11 @@ class Replicas:
             self._log.apply(number, last, [], [])
             return Applied({}, [], inf)
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
-        self._log.apply(number, last, list(applied.records), list(applied.records.values()))
+        keys, records = self.snapshots.without_dropped(list(applied.records), list(applied.records.values()))
+        self._log.apply(number, last, keys, records)
         self._expiry.record_expiry(number, applied.expires_at_ms)
         if self._context.changes.is_on:
-            self._context.changes.add(key for key in applied.records if len(key) <= MAX_USER_KEY_BYTES)
+            self._context.changes.add(key for key in keys if len(key) <= MAX_USER_KEY_BYTES)
         if removed := applied.removed:
             self.engine.purge(removed)
         return applied

@@ -23,7 +23,7 @@ from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters
-from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition
+from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -128,6 +128,22 @@ class Snapshots:
         for partition, number in enumerate(self._topology.raft_group_of):
             self._heads[number].append(keyspace.engine_head(partition))
 
+    def exclude(self, keyspace: Keyspace) -> None:
+        """Leave a dropped keyspace's records out of later snapshots."""
+        # The lists are replaced, because a snapshot in flight is iterating over one of them.
+        self._heads = {
+            number: [head for head in heads if space_of_key(head) != keyspace.space]
+            for number, heads in self._heads.items()
+        }
+
+    def without_dropped(self, keys: list[bytes], records: list[bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and records that do not belong to a dropped keyspace."""
+        dropped = self._topology.dropped_spaces
+        if not dropped or dropped.isdisjoint(map(space_of_key, keys)):
+            return keys, records
+        kept = [at for at, key in enumerate(keys) if space_of_key(key) not in dropped]
+        return [keys[at] for at in kept], [records[at] for at in kept]
+
     # ── the leader ──
 
     def send(self, lacking: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
@@ -194,6 +210,7 @@ class Snapshots:
         """
         group = self._groups.get(number)
         place, index_term, is_last, keys, records = read_part(payload)
+        keys, records = self.without_dropped(keys, records)
         heads = tuple(self.key_prefixes(number))
         if not all(key.startswith(heads) for key in keys):
             raise PeerProtocolError(f"a snapshot of group {number} contains keys of another group")

@@ -207,7 +207,7 @@ class TransferTarget:
         if place.part == 0:
             copy.log.begin_snapshot(place.last, index_term)
             self._snapshots.drop(number)
-        self._engine.apply(keys, records)
+        self._engine.apply(*self._snapshots.without_dropped(keys, records))
         copy.snapshot, copy.parts = place.last, place.part + 1
         if is_last:
             copy.log.end_snapshot()

@@ -1,0 +1,78 @@
+"""``kvbus leave --cancel``, ``kvbus replicas`` and ``kvbus keyspace drop`` against a simulated cluster."""
+
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from kvbus.cli.cluster import keyspace, members
+from kvbus.cli.connection import Connection
+from kvbus.cli.main import app
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+
+
+@pytest.fixture
+def world(monkeypatch):
+    keyspaces = {"default": Keyspace(name="default", mode="cp"), "old": Keyspace(name="old", mode="cp")}
+    world = World(4, seed=1, partitions=4, keyspaces=keyspaces)
+    world.settle()
+
+    @contextmanager
+    def connected(folder, connect, name):
+        with world.client("n1") as client:
+            yield Connection(client, name, "sim://n1", None)
+
+    for module in (members, keyspace):
+        monkeypatch.setattr(module, "connected", connected)
+    monkeypatch.setattr(members, "sleep", world.timeline.run)
+    monkeypatch.setattr(members, "monotonic", lambda: world.timeline.now)
+    return world
+
+
+def kvbus(*arguments, code=0, **options):
+    result = CliRunner().invoke(app, arguments, **options)
+    assert result.exit_code == code, (result.output, result.exception)
+    return " ".join(result.output.split())
+
+
+def test_a_waiting_leave_fails_when_it_is_cancelled_even_before_its_first_poll(world, monkeypatch):
+    def cancel(folder, connect):
+        world.client("n1").admin("leave", {"name": "n4", "cancel": True})
+        return []
+
+    monkeypatch.setattr(members, "_unavailable_members", cancel)
+    assert "n4 remains a member because its decommission was cancelled" in kvbus("leave", "n4", code=1)
+
+
+def test_leave_cancel(world):
+    kvbus("leave", "n4", "--timeout", "0", code=1)
+    assert "omit --lost" in kvbus("leave", "n4", "--cancel", "--lost", code=1)
+    kvbus("leave", "n4", "--cancel", "--preview")
+    assert world.leaving() == ["n4"]
+    assert kvbus("leave", "n4", "--cancel") == "n4 stays a member"
+    assert (world.leaving(), world.is_moving()) == ([], False)
+
+
+def test_replicas_previews_warns_and_waits(world):
+    for invalid in ("five", "east=3,east=4", "east=", ""):
+        assert "as in east=3,west=3" in kvbus("replicas", invalid, code=1)
+    preview = kvbus("replicas", "dc1=3,west=3", "--preview")
+    assert "west has nodes for only 0 of 3 replicas" in preview
+    assert "CP keyspaces will be unavailable while dc1 or west is down" in preview
+    assert world.topology.replicas == 3
+    assert kvbus("replicas", "4") == "the replication factor is 4"
+    assert {len(row) for row in world.topology.owners} == {4}
+
+
+def test_drop_needs_yes_or_the_name_typed_in_a_terminal(world, monkeypatch):
+    assert "add --yes" in kvbus("keyspace", "drop", "old", input="old\n", code=1)
+    monkeypatch.setattr(keyspace, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    assert "nothing was dropped" in kvbus("keyspace", "drop", "old", input="y\n", code=1)
+    assert world.topology.state.dropped == ()
+    assert "dropped keyspace old" in kvbus("keyspace", "drop", "old", input="old\n")
+    assert "there is no keyspace old" in kvbus("keyspace", "drop", "old", "--yes", code=1)
+    kvbus("keyspace", "add", "old")
+    kvbus("keyspace", "drop", "old", "--yes")
+    assert [each.mode for each in world.topology.state.dropped] == ["cp", "ap"]
