@@ -24,7 +24,17 @@ BOTH_MODES = "both"
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches")
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = ("spare_nodes", "layout", "workloads")
-_SWARM_FAULTS = ("force_remove", "add_keyspace", "set_keyspace", "corrupt_table", "lose_log_tail")
+_SWARM_FAULTS = (
+    "force_remove",
+    "add_keyspace",
+    "set_keyspace",
+    "corrupt_table",
+    "lose_log_tail",
+    "cancel_leave",
+    "raise_replicas",
+    "add_scratch",
+    "drop_scratch",
+)
 _MAY_BE_NEGATIVE = ("seed", "by_ms")
 _MAX_VALUE = 1_000_000_000
 _MIN_NODES_WITH_SITES = 3
@@ -60,6 +70,10 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "force_remove": {"node": str, "via": str},
     "add_keyspace": {"keyspace": str, "mode": str, "via": str},
     "set_keyspace": {"keyspace": str, "r": str, "w": str, "via": str},
+    "cancel_leave": {"node": str, "via": str},
+    "raise_replicas": {"by": int, "via": str},
+    "add_scratch": {"mode": str, "via": str},
+    "drop_scratch": {"via": str},
     "corrupt_table": {"node": str, "position": float},
     "lose_log_tail": {"node": str, "bytes": int},
 }

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from unittest.mock import patch
 
-from kvbus.core.topology import changes
+from kvbus.core import keyspace
+from kvbus.core.topology import Topology, changes, replication_factor
 from kvbus.core.topology.change_requests import ChangeFunction, ChangeRequests
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
@@ -68,6 +69,34 @@ def touches_merge_by_bytes() -> None:
     replace_function(record.precedence, lambda sibling: (0, 0.0, sibling))
 
 
+def reused_name_keeps_its_prefix() -> None:
+    """A reused keyspace name has the same engine keys as before, so an absent member brings dropped data back."""
+    number, set_keyspace, renew = keyspace.space_of, ChangeRequests._set_keyspace, Topology.renew
+
+    def without_collision_check(self, name, generation, fields, document):
+        with patch.object(keyspace.DroppedKeyspace, "space", None):
+            return set_keyspace(self, name, generation, fields, document)
+
+    def spare_reused_names(self, state):
+        renew(self, state)
+        self.dropped_spaces -= {each.space for each in state.keyspaces}
+
+    replace_function(number, lambda name, generation=0: number(name))
+    replace_method(ChangeRequests, "_set_keyspace", without_collision_check)
+    replace_method(Topology, "renew", spare_reused_names)
+
+
+def founding_replicas_are_forgotten() -> None:
+    """Raising the replication factor overwrites the founding value, so the nodes reject their data directories."""
+    original = replication_factor.raise_replicas
+
+    def raise_replicas(document, replicas, keyspaces):
+        after = original(document, replicas, keyspaces)
+        return after if after is document else replace(after, founding_replicas=None)
+
+    replace_function(original, raise_replicas)
+
+
 MUTANTS = [
     Mutant(
         "incr-id-expires", "an increment's id expires with its counter", increment_id_expires,
@@ -84,5 +113,13 @@ MUTANTS = [
     Mutant(
         "touches-merge-by-bytes", "a merge discards an acknowledged touch", touches_merge_by_bytes,
         by=("touched",), theme=SWARM,
+    ),
+    Mutant(
+        "reused-name-keeps-prefix", "dropped data return under a reused name", reused_name_keeps_its_prefix,
+        by=("dropped",), theme=SWARM,
+    ),
+    Mutant(
+        "founding-replicas-lost", "nodes cannot restart after kvbus replicas", founding_replicas_are_forgotten,
+        by=("recovery", "recovered"), theme=SWARM,
     ),
 ]  # fmt: skip

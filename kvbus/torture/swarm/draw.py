@@ -22,6 +22,8 @@ _FEATURES = (
     "joins", "leaves", "force_removals", "weights", "new_keyspaces", "keyspace_settings",
 )  # fmt: skip
 """The methods of :class:`SwarmNemesis` that a seed chooses from."""
+_RECONFIGURATIONS = ("cancelled_leaves", "raised_replicas", "dropped_keyspaces")
+"""Further methods. They draw from their own random stream, so they do not change the rest of a seed's plan."""
 
 
 def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
@@ -38,6 +40,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     nemesis, density = SwarmNemesis(rng, plan), rng.choice(_DENSITIES)
     features = [name for name in _FEATURES if rng.random() < density and (layout or name != "outages")]
     faults: list[Fault] = [fault for name in features for fault in getattr(nemesis, name)()]
+    rng = Random(f"reconfiguration {seed}")
+    nemesis = SwarmNemesis(rng, plan)
+    faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
@@ -166,6 +171,33 @@ class SwarmNemesis(Nemesis):
         for at in self._some_instants(3):
             settings = {"r": rng.choice(_QUORUMS), "w": rng.choice(_QUORUMS)}
             yield from self._command(at, "set_keyspace", keyspace=rng.choice(self._keyspaces), **settings)
+
+    def cancelled_leaves(self) -> Iterator[Fault]:
+        """Decommission a node and cancel that. The node may then be decommissioned again."""
+        rng = self._rng
+        at, name = self._instant(), rng.choice(self._founders)
+        for kind in ("leave", "cancel_leave", "leave", "cancel_leave")[: rng.randint(2, 4)]:
+            yield Fault(at, kind, {"node": name, "via": rng.choice(self._names)})
+            at = rounded(at + rng.choice((0.05, 0.5, 1.2, 2.5)))
+
+    def raised_replicas(self) -> Iterator[Fault]:
+        """Raise the replication factor."""
+        for at in self._some_instants(2):
+            yield from self._command(at, "raise_replicas", by=self._rng.choice((1, 2)))
+
+    def dropped_keyspaces(self) -> Iterator[Fault]:
+        """Add and drop the scratch keyspace in turn. A node may be down from before a drop until the name is reused."""
+        rng = self._rng
+        instants = self._instants(0.0, self._end, rng.randint(2, 5))
+        for turn, at in enumerate(instants):
+            if turn % 2:
+                yield Fault(at, "drop_scratch", {"via": rng.choice(self._names)})
+            else:
+                yield Fault(at, "add_scratch", {"mode": rng.choice(("ap", "cp")), "via": rng.choice(self._names)})
+        if rng.random() < 0.5:
+            name = rng.choice(self._founders)
+            yield Fault(rounded(max(0.0, instants[1] - 0.3)), "kill", {"node": name})
+            yield Fault(rounded(instants[:3][-1] + 1.0), "start", {"node": name})
 
     def _command(self, at: float, kind: str, **told: object) -> Iterator[Fault]:
         """Send an admin command through a random node. Sometimes a second node receives a command at the same time."""

@@ -38,6 +38,7 @@ class Operator:
 
     Attributes:
         modes: For each keyspace, every mode that the cluster has confirmed for it.
+        replicas: The highest total replication factor that the cluster has confirmed.
         losses: The replicas that faults have destroyed.
     """
 
@@ -47,6 +48,7 @@ class Operator:
         self.injector = FaultInjector(world, plan.names())
         self.losses = Losses(world, self.injector)
         self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
+        self.replicas = plan.replicas
         self._backups: dict[NodeIndex, _Backup] = {}
         # Faults that wait until the cluster can survive them. Each returns True once it has been applied.
         self._deferred: list[Callable[[], bool]] = []
@@ -63,6 +65,8 @@ class Operator:
         name, via = str(told.get("node", "")), str(told.get("via", ""))
         if kind in ("add_keyspace", "set_keyspace"):
             self._change_keyspace(kind, told, via)
+        elif kind == "raise_replicas":
+            self._raise_replicas(cast("int", told["by"]), via, [ks for ks in self.modes if self.modes[ks][0] == "ap"])
         elif kind == "join":
             if name not in self._world.members() and not self._removals[name]:
                 self._join(name, via)
@@ -72,6 +76,8 @@ class Operator:
             return
         elif kind == "leave":
             self._remove(name, {"name": name}, via)
+        elif kind == "cancel_leave":
+            self._world.change_members("admin.leave", {"name": name, "cancel": True}, via=via)
         elif kind == "weigh":
             self._world.change_members("admin.weigh", {"name": name, "weight": told["weight"]}, via=via)
         elif kind == "force_remove":
@@ -159,6 +165,22 @@ class Operator:
             self.modes.setdefault(name, []).append(mode)
 
         self._world.change_members("admin.keyspace", {"name": name, "mode": mode}, added, via=via)
+
+    def _raise_replicas(self, by: int, via: str, ap_keyspaces: list[str], reply: object = None) -> None:
+        """Give ``ap_keyspaces`` majority quorums, and then add replicas to the cluster or to its first data centre."""
+        world = self._world
+        if ap_keyspaces:
+            fields = {"name": ap_keyspaces[0], "r": "quorum", "w": "quorum"}
+            then = partial(self._raise_replicas, by, via, ap_keyspaces[1:])
+            world.change_members("admin.keyspace", fields, then, via=via)
+            return
+        before = world.topology.replicas
+        after = before + by if isinstance(before, int) else {**before, min(before): before[min(before)] + by}
+
+        def raised(reply: Mapping[str, object]) -> None:
+            self.replicas = max(self.replicas, after if isinstance(after, int) else sum(after.values()))
+
+        world.change_members("admin.replicas", {"replicas": after}, raised, via=via)
 
     def _join(self, name: str, via: str = "") -> None:
         if name in self._joining:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from kvbus.config.node_config import replication_factor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.topology.changes import pending_moves
 from kvbus.sim.plain_client import PlainClient
@@ -22,6 +23,7 @@ from kvbus.torture.plan import Plan
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.watcher import Watcher
@@ -110,6 +112,7 @@ class SwarmScenario:
         self._clients: dict[str, PlainClient] = {}
         self._workloads: list[_Workload] = []
         self._watcher: Watcher | None = None
+        self._scratch: Scratch | None = None
         self._end = 0.0
         self._stuck = ""
 
@@ -129,8 +132,12 @@ class SwarmScenario:
             self._add_workload(name, mode)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
+        if any(fault.kind in SCRATCH_FAULTS for fault in plan.faults):
+            self._scratch = Scratch(plan, world, self._clients)
+            self._scratch.start(self._end)
         for fault in plan.faults:
-            timeline.at(timeline.now + fault.at, partial(operator.apply, fault))
+            actor = self._scratch if self._scratch is not None and fault.kind in SCRATCH_FAULTS else operator
+            timeline.at(timeline.now + fault.at, partial(actor.apply, fault))
         timeline.run(plan.seconds + CLIENT_TIMEOUT_SECONDS)
         operator.end_faults()
         if not self._recover("after the faults stopped"):
@@ -148,6 +155,8 @@ class SwarmScenario:
         self._wait(_CONVERGENCE_SECONDS, self._has_converged)
         for workload in self._workloads:
             workload.read_all()
+        if self._scratch is not None:
+            self._scratch.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         # The watcher keeps sending requests, so the nodes are idle only in the gap between two requests.
         timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
@@ -169,6 +178,8 @@ class SwarmScenario:
             _final_reads(operations),
             invariants.settled(self._world),
             *self._convergence(),
+            self._replicated(),
+            *([self._scratch.verdict()] if self._scratch is not None else []),
         ]
         clocks_are_right = not any(fault.kind.endswith("_clock") for fault in self._plan.faults)
         for workload in self._workloads:
@@ -247,6 +258,17 @@ class SwarmScenario:
                 flaws.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
         reason = flaws[0] if flaws else "every keyspace kept its mode"
         return Verdict(checker="keyspaces", ok=not flaws, reason=reason, judged=len(self._operator.modes))
+
+    def _replicated(self) -> Verdict:
+        """Check that every partition has as many owners as the confirmed replication factor and the members allow."""
+        topology = self._world.topology
+        replicas, flaws = topology.replicas, list[str]()
+        if (replicas if isinstance(replicas, int) else sum(replicas.values())) < self._operator.replicas:
+            flaws.append(f"the topology has {replicas} replicas, but {self._operator.replicas} were confirmed")
+        wanted = replication_factor(replicas, [topology.members[node] for node in topology.state.living()])
+        flaws += [f"a partition has {len(row)} owners, not {wanted}" for row in topology.owners if len(row) != wanted]
+        reason = flaws[0] if flaws else "every partition has all its replicas"
+        return Verdict(checker="replicated", ok=not flaws, reason=reason, judged=topology.partitions)
 
     def _has_converged(self) -> bool:
         """Return whether all hints have been handed off and the replicas of every partition are equal."""
