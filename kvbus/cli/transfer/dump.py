@@ -147,7 +147,7 @@ def _output_format(
 
     if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
         return b"", lambda records: b"".join(map(record_line, records))
-    columns = (*([KEYSPACE] if names_keyspaces else []), *FIELDS, *([] if is_plain else DUMP_FIELDS))
+    columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (() if is_plain else DUMP_FIELDS)
     # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
     head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
     return head, lambda records: table_rows(columns, records).encode()
