@@ -31,6 +31,7 @@ from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.membership import KINDS, Membership
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import WATCH, Watches
+from kvbus.core.watch.relay import RELAY_KINDS, Relay
 from kvbus.errors import BadRequest, ClientError, Corrupt, CorruptionError, ShuttingDown, UnknownKeyspace, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
 
@@ -41,6 +42,8 @@ REPAIR_NOW = "repair now"
 """The job that ``admin.repair`` passes to the modes."""
 _STARTUP_WAIT_SECONDS = 2.0
 """How long a starting node waits for links to all other members before it serves clients without them."""
+_NODE_KINDS = KINDS | RELAY_KINDS
+"""The first bytes of the peer frames that belong to no mode."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -97,6 +100,7 @@ class Node:
     Args:
         context: The topology, keyspaces, links, engine, limits and metrics, which the node shares with its modes.
         held: The operations that wait for an earlier operation on the same key.
+        relay: The relay of watch requests between this node and other members.
         serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
     """
 
@@ -109,6 +113,7 @@ class Node:
         protocols: ClusterProtocols,
         held: HeldOperations | None = None,
         watches: Watches | None = None,
+        relay: Relay | None = None,
         serves_digests: bool = False,
     ) -> None:
         self.identity = identity
@@ -131,6 +136,7 @@ class Node:
         self._held = held
         self._membership = protocols.membership
         self._watches = watches
+        self._relay = relay
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
         self._gate = protocols.gate
         # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
@@ -165,11 +171,13 @@ class Node:
                 heard = peer
                 senders |= 1 << peer
                 self.links.heard(peer, tick.now)
-            if frame[:1] in KINDS:
+            if frame[:1] in _NODE_KINDS:
                 is_about_members = True
         if former := senders & ~self.topology.living:
             # A force-removed node may still be connected. Its old records would bring deleted keys back.
             tick.frames = [(peer, frame) for peer, frame in tick.frames if not former >> peer & 1 or frame[:1] in KINDS]
+        if is_about_members and self._relay is not None:
+            self._relay.receive(tick, out)
         if self._membership is not None and (is_about_members or tick.now >= self._membership.due):
             count = len(self.topology.members)
             self._membership.step(tick, out)
@@ -193,6 +201,8 @@ class Node:
             self._start_held_operations(self._held, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or bool(self.links.rejected_reason), out)
+        if self._relay is not None and self._relay.is_active:
+            self._relay.finish_step(tick, out)
         if not (self._readiness.is_address_confirmed or self.starting):
             self._readiness.confirm_address(tick.now)
         out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
@@ -398,6 +408,9 @@ class Node:
             if call.op in MEMBER_OPERATIONS and self._membership is not None:
                 self._membership.request_change(call, request.fields, tick.now)
                 out.wake(tick.now)
+                return
+            if call.op == WATCH and self._relay is not None and "member" in request.fields:
+                self._relay.forward(request, tick.now, out)
                 return
             if call.op == WATCH and self._watches is not None:
                 tick.scans += self._watches.handle(request, self.lacks_data(), tick.now, out)

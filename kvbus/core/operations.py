@@ -91,7 +91,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     ),
     "scan": OperationSpec("range", "read", ("prefix", "limit", "cursor", "with_values"), (*_READ, "with_ttl")),
     "update": OperationSpec("reserved", "write"),
-    "watch": OperationSpec("node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms")),
+    "watch": OperationSpec("node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys")),
     # Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
     "ping": OperationSpec("node", "any"),

@@ -35,6 +35,7 @@ from kvbus.wire.client_requests import Intake
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
+from kvbus.wire.watch_relay import WatchRelay
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.assembly")
@@ -272,6 +273,7 @@ def assemble(
         ),
         held=held,
         watches=_watches(context, served),
+        relay=WatchRelay(context, gate, Intake(served.served, config.limits)),
         serves_digests=config.faults_enabled,
     )
     return Assembly(

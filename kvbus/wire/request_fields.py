@@ -158,6 +158,12 @@ def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
     if len(cast("bytes", fields.get("prefix", b""))) > limits.key_bytes:
         raise TooLarge(f"prefix may have {limits.key_bytes} bytes, as a key may")
     uint(fields, "wait_ms", 0, MAX_WAIT_MS)
+    if "member" in fields and type(fields["member"]) is not str:
+        raise BadRequest("member must be the name of a node")
+    if "keys" in fields:
+        if "member" not in fields:
+            raise BadRequest("keys requires member; to read keys on this node, use mget")
+        keys(fields["keys"], limits)
     partitions = fields.get("partitions")
     if partitions is not None and (
         type(partitions) is not list or {*map(type, cast("list[object]", partitions))} != {int}

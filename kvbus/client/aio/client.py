@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import getrandbits, random
@@ -26,7 +26,7 @@ from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
 from kvbus.client.aio.lock import AsyncLock
-from kvbus.client.aio.watch import AsyncWatch, Run
+from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
 from kvbus.client.api.lease import lock_settings
@@ -42,12 +42,11 @@ from kvbus.client.api.options import (
     TouchOptions,
     WriteOptions,
     default_params,
-    to_bytes,
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import Items, Text
 from kvbus.client.api.scan import AsyncEntries, Scan
-from kvbus.client.api.watch import Change, Source
+from kvbus.client.api.watch import Watch
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
 from kvbus.client.transport.connection import Connection
@@ -505,27 +504,33 @@ class AsyncClient:
         """
         return await self._perform(procedures.admin(self._caller, operation, fields, options))
 
-    def watch(self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0) -> AsyncGenerator[Change, None]:
-        """Yield the current values of the keys that start with ``prefix``, and then their changes, indefinitely.
+    def watch(
+        self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0, keyspace: str | None = None
+    ) -> AsyncChanges:
+        """Watch the keys that start with ``prefix``: yield their current values and then their changes.
 
         The watch delivers the latest state of every key and never delivers an older state after a newer one. It may
-        skip intermediate states.
+        skip intermediate states. It uses this client's connections, and it runs until it or the client is closed.
 
         A :class:`~kvbus.client.api.watch.Change` whose ``key`` is None means that the watch has caught up. This marker
         follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
-        are unreachable.
+        are unreachable. The watch then logs a warning and keeps trying.
+
+        The watch starts immediately. With ``initial=False``, this client's later operations wait up to one second for
+        it to start, so that the watch covers them. ``async with client.watch(...)`` waits until it has started.
 
         Args:
             prefix: The key prefix. The default matches all keys.
             initial: Whether to yield the current values first.
             beat_s: The heartbeat interval in seconds.
+            keyspace: The keyspace to use instead of the client's default.
 
         Returns:
-            An asynchronous generator of changes.
+            An asynchronous iterator over the changes. Any task may call its ``aclose`` method.
 
         Raises:
-            ClientError: The keyspace cannot be watched, or this client is not allowed to watch it. The generator raises
-                this error.
+            ClientError: No node is reachable, the keyspace cannot be watched, or this client is not allowed to watch
+                it. The iterator raises this error.
 
         Example::
 
@@ -533,15 +538,12 @@ class AsyncClient:
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        watch = AsyncWatch(
-            self,
-            self._connect_to,
-            self._terms,
-            to_bytes(prefix, "prefix"),
-            is_initial=initial,
-            beat_seconds=beat_s,
-        )
-        return watch.changes()
+        watch = Watch(self._terms, prefix, keyspace, initial=initial, beat_s=beat_s)
+        changes = AsyncChanges(watch, self._start_watch)
+        # If this client cannot use a running event loop yet, the first iteration starts the watch or raises the error.
+        with suppress(RuntimeError):
+            changes.submit()
+        return changes
 
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
@@ -563,7 +565,7 @@ class AsyncClient:
         )
 
     async def close(self) -> None:
-        """Close all connections. The client cannot be used afterwards."""
+        """Stop all watches and close all connections. The client cannot be used afterwards."""
         if self._closed:
             return
         self._closed = True
@@ -573,18 +575,12 @@ class AsyncClient:
         self._wiring.close()
         self._loop = None
 
-    @asynccontextmanager
-    async def _connect_to(self, source: Source) -> AsyncGenerator[Run]:
-        """Yield a function that runs operations on one node over a dedicated connection."""
-        async with AsyncClient(
-            source.address,
-            keyspace=self._terms.keyspace,
-            deadline_ms=self._terms.deadline_ms,
-            routing="direct",
-            expected={source.address: source.member},
-            key=self._key,
-        ) as other:
-            yield other._gather
+    def _start_watch(self, watch: Watch) -> None:
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._bind(loop)
+        self._machine.watches.add(watch, holds_operations=not watch.is_initial)
+        self._schedule_flush(loop)
 
     async def _pages(self, scan: Scan) -> AsyncGenerator[ScanEntry, None]:
         while not scan.finished:

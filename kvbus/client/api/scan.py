@@ -18,7 +18,7 @@ class Scan:
 
     Attributes:
         finished: Whether the last page has been fetched.
-        degraded: Whether too few replicas responded for some page to guarantee that it is complete.
+        degraded: Whether any page may be incomplete because too few replicas responded.
         receipt: The receipt of the most recent page.
     """
 

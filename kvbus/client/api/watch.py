@@ -5,10 +5,15 @@ replica takes part in each read, so the client sees the newest state.
 
 Changes may be missed when the watch moves to another node, when the node restarts, or when the node's change log
 overflows. The client then resynchronizes by comparing the state that it has delivered with all keys on the node.
+
+A *position* is a node's bookmark in its change log. A *context* identifies the versions of a key in an AP keyspace.
+:mod:`kvbus.client.machine.watches` runs this logic over the client's connections.
 """
 
 from __future__ import annotations
 
+import os
+from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from heapq import heappop, heappush
 from math import inf
@@ -17,12 +22,18 @@ from typing import Any, NamedTuple, cast
 from kvbus.client.api import requests
 from kvbus.client.api.member_id import MemberId
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import Options, RequestParams
+from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory
 from kvbus.client.replies import Fields, GetReply, Outcome
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.errors import ClientError, Internal
 
+LAG_SECONDS = 0.5
+"""A watch that is delayed for this long has fallen behind, and it may have missed the whole lifetime of a key."""
+_MIN_DEADLINE_MS = 5000
+"""The minimum timeout of a watch's requests, which are less urgent than the client's other requests may be."""
+_PAGE_KEYS = 1000
+"""The number of keys in a full reply from a node."""
 _READ_BATCH_KEYS = 1024
 _MAX_DELETED_KEYS = 65_536
 """The maximum number of deleted keys whose last delivered context is remembered."""
@@ -65,6 +76,86 @@ class Change(NamedTuple):
         return GetReply([*self.values], self.ctx).value
 
 
+class Watch:
+    """One call of ``watch``: its arguments and the changes that the caller has not read yet.
+
+    The state machine adds changes, and the caller's iterator takes them. The iterator's methods need no lock.
+
+    Attributes:
+        has_started: Whether the watch is established, so that it reports every later write.
+        is_over: Whether the watch was closed or has failed.
+        listeners: The functions to call when the watch may have become readable.
+    """
+
+    def __init__(self, own: RequestParams, prefix: object, keyspace: object, *, initial: bool, beat_s: float) -> None:
+        if type(beat_s) not in (int, float) or not beat_s > 0:
+            raise ValueError(f"beat_s must be a number of seconds above 0, not {beat_s!r}")
+        params = resolve_params(own, {"keyspace": keyspace}, frozenset({"keyspace"}), "watch")
+        self.params = RequestParams(params.keyspace, max(params.deadline_ms, _MIN_DEADLINE_MS), NO_OPTIONS)
+        self.prefix = to_bytes(prefix, "prefix")
+        self.is_initial, self.beat_seconds = initial, beat_s
+        self.changes: deque[Change] = deque()
+        self.has_started = self.is_over = False
+        self.listeners: list[Callable[[], object]] = []
+        self._error: ClientError | None = None
+        self._process = os.getpid()
+
+    def is_readable(self) -> bool:
+        """Return whether the iterator can proceed without waiting."""
+        return bool(self.changes) or self.is_over
+
+    def is_start_decided(self) -> bool:
+        """Return whether the watch has either started or stopped."""
+        return self.has_started or self.is_over
+
+    def take(self) -> Change | None:
+        """Remove and return the oldest unread change, or return None if there is none.
+
+        Raises:
+            ClientError: The watch has failed, and all earlier changes have been read.
+            RuntimeError: The watch was inherited through a fork.
+        """
+        if os.getpid() != self._process:
+            raise RuntimeError("a watch belongs to the process that started it; call watch() again after a fork")
+        try:
+            return self.changes.popleft()
+        except IndexError:
+            self.raise_error()
+            return None
+
+    def raise_error(self) -> None:
+        """Raise the error that stopped the watch, if there is one that has not been raised yet."""
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def add_heartbeat(self) -> None:
+        """Add a heartbeat, unless the newest unread change is one."""
+        try:
+            if self.changes[-1].key is None:
+                return
+        except IndexError:
+            pass
+        self.changes.append(Change(None))
+
+    def notify(self) -> None:
+        """Call the listeners."""
+        for listener in [*self.listeners]:
+            listener()
+
+    def fail(self, error: ClientError) -> None:
+        """Stop the watch with an error, unless it has stopped already."""
+        if not self.is_over:
+            self._error, self.is_over = error, True
+            self.notify()
+
+    def close(self) -> None:
+        """Stop the watch and discard its unread changes."""
+        self.is_over = True
+        self.changes.clear()
+        self.notify()
+
+
 class Source(NamedTuple):
     """A node to query, and the partitions to watch on it."""
 
@@ -73,11 +164,13 @@ class Source(NamedTuple):
     partitions: tuple[int, ...]
 
 
-def choose_sources(topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str]) -> list[Source]:
+def choose_sources(
+    topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str], indirect: Sequence[str] = ()
+) -> list[Source]:
     """Choose a small set of nodes that covers the ``missing`` partitions, avoiding ``shunned`` nodes if possible.
 
     A replica that is being rebalanced is chosen only if there is no other. The leader of a Raft group is preferred,
-    because it sees changes first.
+    because it sees changes first. The ``indirect`` nodes need a relay, so the others are preferred to them.
     """
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
@@ -91,15 +184,20 @@ def choose_sources(topology: Fields, keyspace: str, missing: Sequence[int], shun
     for partition in left:
         first = partition - partition % run
         steady = [node for node in owners[first] if (first, node) not in unsteady] or owners[first]
-        led = [
-            node for node in steady if leaders and node == leaders[first] and nodes[node].get("client") not in shunned
-        ]
+        leader = leaders[first] if leaders else None
+        led = [node for node in steady if node == leader and nodes[node].get("client") not in (*shunned, *indirect)]
         for node in led or steady:
             copies.setdefault(node, set()).add(partition)
     found: list[Source] = []
     while left and copies:
         worth = {
-            node: (nodes[node].get("client") not in shunned, nodes[node].get("status") == "up", len(held & left), -node)
+            node: (
+                nodes[node].get("client") not in shunned,
+                nodes[node].get("client") not in indirect,
+                nodes[node].get("status") == "up",
+                len(held & left),
+                -node,
+            )
             for node, held in copies.items()
         }
         best = max(worth, key=worth.__getitem__)
@@ -126,12 +224,18 @@ def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
 
 
 class WatchState:
-    """The state of the watched keys as the caller knows it. ``news`` holds the changes that await delivery."""
+    """The state of the watched keys as the caller knows it.
+
+    Attributes:
+        pending: The changes that await delivery.
+        lagged_at: The last time at which the watch was found to have fallen behind.
+    """
 
     def __init__(self, own: RequestParams, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
         self.terms = own
         self.prefix = prefix
         self.pending: list[Change] = []
+        self.lagged_at = -inf
         self._shift = partition_shift(partitions)
         self._is_older = is_older
         # The context or revision of each existing key, and its number of values.
@@ -170,6 +274,14 @@ class WatchState:
         if tells:
             self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
         return True
+
+    def record_if_missed(self, key: bytes, reply: GetReply) -> None:
+        """Queue a deletion for a key that was written and has disappeared again while the watch was behind.
+
+        The caller may know the key from its own requests, and may be waiting for it to disappear.
+        """
+        if not (reply.values or key in self._tokens or (reply.ctx and reply.ctx == self._gone.get(key))):
+            self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
         if reply.ctx == known:
@@ -210,7 +322,11 @@ class NodeWatch:
             ClientError: The node can no longer serve the watch.
         """
         while True:
+            # The next reply covers the writes since this time.
+            covered_from = self._clock()
             position = yield from self._resync()
+            if self._clock() > covered_from + LAG_SECONDS:
+                self._state.lagged_at = self._clock()
             self._delivers, self._may_be_older = True, False
             yield []
             quiet_since = self._clock()
@@ -218,9 +334,13 @@ class NodeWatch:
                 quiet_since = max(quiet_since, self._changed_at)
                 until = min([quiet_since + beat_seconds, *(at for at, _ in self._rereads[:1])])
                 wait = min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
+                sent_at = self._clock()
                 reply = yield from self._request("position", position, int(wait * 1000))
-                position = reply.get("position")
-                yield from self._read([*cast("Sequence[bytes]", reply.get("keys", ())), *self._due()])
+                position, written = reply.get("position"), cast("Sequence[bytes]", reply.get("keys", ()))
+                yield from self._read(written, written_since=covered_from)
+                yield from self._read(self._due())
+                if len(written) < _PAGE_KEYS:
+                    covered_from = sent_at
                 if position is not None and self._clock() >= max(quiet_since, self._changed_at) + beat_seconds:
                     yield []
                     quiet_since = self._clock()
@@ -269,8 +389,8 @@ class NodeWatch:
                 found.append(key)
         return found
 
-    def _read(self, keys: Sequence[bytes]) -> Steps:
-        """Read the keys and record their changes."""
+    def _read(self, keys: Sequence[bytes], written_since: float = inf) -> Steps:
+        """Read the keys and record their changes. ``written_since`` is set if the node reported them as written."""
         for start in range(0, len(keys), _READ_BATCH_KEYS):
             part = keys[start : start + _READ_BATCH_KEYS]
             outcomes = yield requests.gets(self._make, self._state.terms, part, {"with_ttl": True})
@@ -281,6 +401,8 @@ class NodeWatch:
                 reply = cast("GetReply", outcome)
                 if lives := [life for life in reply.ttls_ms if life is not None]:
                     self._schedule_reread(key, min(lives) / 1000)
+                if self._state.lagged_at >= written_since:
+                    self._state.record_if_missed(key, reply)
                 if not self._state.record(key, reply, tells=self._delivers, may_be_older=self._may_be_older):
                     self._schedule_reread(key, _REREAD_SECONDS)
             if len(self._state.pending) > count:

@@ -84,6 +84,10 @@ class Handshakes:
         found = {address: self._mismatch(address, told, is_alone=is_alone) for address, told in self._verified.items()}
         return self._restart({address: objection for address, objection in found.items() if objection})
 
+    def names(self) -> dict[str, str]:
+        """Return the name of the verified node at each address."""
+        return {address: member.name for address, member in self._verified.items()}
+
     def check_due(self, now: float) -> None:
         """Set ``is_due`` if a hello must be repeated."""
         self.is_due = self.is_due or any(greeting.due <= now for greeting in self._greetings.values())

@@ -134,9 +134,10 @@ class NodeConnections:
         return live[place % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
-        """Return the first reachable address, or None while an earlier address is still connecting."""
+        """Return the first reachable seed address, or None while an earlier one is still connecting."""
         second_choice: str | None = None
-        for address, state in self._states.items():
+        for address in self._seeds:
+            state = self._states[address]
             if address in self.failures or address in self._unresponsive:
                 continue
             if state in (LinkState.CONNECTING, LinkState.CONNECTED):

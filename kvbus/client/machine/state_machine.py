@@ -6,7 +6,7 @@ Invariants:
 - A write that may have reached a node is never resent. If its connection is lost, its outcome is unknown.
 - A read whose connection is lost is retried on another replica within the deadline. The same applies to any operation
   that a node definitely rejected with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
-- A new connection carries only hellos until the expected node has responded.
+- The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
 - Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
 
 The life cycle of an operation::
@@ -15,13 +15,17 @@ The life cycle of an operation::
                             ▲  (a node is up)   │
                             └── retry: delayed ◄┘
 
-The I/O layer calls :meth:`ClientMachine.flush` after every loop iteration in which something happened, and as soon as
-``submit`` reports full frames. It sends the frames that ``flush`` returns.
+The I/O layer calls :meth:`ClientMachine.flush` after every loop iteration in which something happened, and whenever
+``submit`` returns True. It sends the frames that ``flush`` returns.
+
+A *frame* is one request message, which may carry a batch of operations. A *flush* turns the queued operations into
+frames, and a *sweep* fails the operations whose deadline has passed. A *seed* is an address that the caller supplied.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Literal, NamedTuple
 
@@ -35,9 +39,11 @@ from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeConnections
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
-from kvbus.client.machine.routing import ANY_NODE
+from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.client.machine.timeouts import no_answer, queue_timeout, timeout, unknown_outcome, unreachable
+from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
+from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
 from kvbus.errors import (
     ClientError,
@@ -76,12 +82,22 @@ class _Request(NamedTuple):
     deadline: float
 
 
+def _is_pinned(operation: Operation) -> bool:
+    """Return whether ``operation`` belongs to a watch and must go to one particular node."""
+    return type(operation) is WatchRequest and operation.address is not None
+
+
+def _is_about_connection(error: ClientError) -> bool:
+    """Return whether the retry policy handles ``error`` for a watch. The watch handles all other errors itself."""
+    return isinstance(error, Overloaded) or error.details.get("cause") == WITHDRAWN
+
+
 class ClientMachine:
     """The complete state of one client. Times are seconds on a monotonic clock, which the I/O layer supplies.
 
-    A client keeps using the same replica of each replica set while it can. When one node coordinates all writes to a
-    key, the key's versions have a single actor, which is the cheapest case everywhere. The client's requests are also
-    processed together in that node's ticks.
+    A client keeps using the same replica of each replica set while it can. If one node coordinates all writes to a key,
+    the key's vector clock has one entry, which is cheapest to store and merge. That node can also batch the client's
+    requests.
 
     Args:
         addresses: The seed addresses.
@@ -105,6 +121,7 @@ class ClientMachine:
     ) -> None:
         self.links = NodeConnections(addresses)
         self.unmatched_replies = 0
+        self.watches = Watches(self)
         self._direct = routing == "direct"
         self._packing = packing
         self._handshakes = Handshakes(client_name, addresses, expected)
@@ -127,8 +144,8 @@ class ClientMachine:
         """Queue an operation for the next flush. Its outcome is delivered through the operation itself.
 
         Return True if enough operations are queued to fill a frame for each replica set. Flushing at that point keeps
-        the nodes busy while the caller issues more. The result is always False while earlier operations are waiting to
-        be sent, because every flush would batch them again.
+        the nodes busy while the caller issues more. Return False while earlier operations are still waiting, because an
+        early flush would only repeat the work of batching them.
         """
         submitted = self._submitted
         submitted.append(operation)
@@ -136,17 +153,36 @@ class ClientMachine:
 
     @property
     def busy(self) -> bool:
-        """Whether any operation is pending, in which case ``sweep`` must be called."""
-        return bool(self._in_flight or self._waiting or self._delayed or self._submitted)
+        """Whether any operation or watch is pending, in which case ``sweep`` must be called."""
+        return bool(self._in_flight or self._waiting or self._delayed or self._submitted or self.watches.running)
 
     @property
     def sendable(self) -> bool:
         """Whether a flush would send something."""
-        is_ready = bool(self._submitted or self._waiting) and self.links.any_up and self._has_room()
-        return is_ready or self._handshakes.is_due
+        has_work = bool(self._waiting) or (bool(self._submitted) and not self.watches.is_holding)
+        return (has_work and self.links.any_up and self._has_room()) or self._handshakes.is_due or self.watches.is_due
+
+    @property
+    def batch_keys(self) -> int:
+        """The maximum number of keys in one request."""
+        return self._handshakes.batch_keys
+
+    def connected_members(self) -> dict[str, str]:
+        """Return the address of each node that has a verified connection, by the node's name."""
+        return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
+
+    def connect_to_members(self, topology: Fields) -> None:
+        """With direct routing, connect to all members for the watches. Other requests still go only to the seeds."""
+        if self._direct:
+            with suppress(MalformedReply):
+                table = RoutingTable.from_reply(topology)
+                self._refuse(self._handshakes.apply_topology(table))
+                self.links.set_members((*self.links.addresses, *table.members))
 
     def flush(self, now: float) -> list[Send]:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
+        if self.watches.is_due:
+            self._waiting += self.watches.step(now)
         self._admit(now)
         sends: list[Send] = []
         if self._handshakes.is_due:
@@ -170,6 +206,12 @@ class ClientMachine:
             if group not in homes:
                 homes[group] = self._choose_node(group, now)
             address = homes[group]
+            first = frame.operations[0]
+            if type(first) is WatchRequest and first.address is not None:
+                address = first.address
+                if not self.links.is_up(address):
+                    first.settle(Unreachable(f"the connection to {address} was lost"))
+                    continue
             if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
                 kept += frame.operations
                 continue
@@ -206,8 +248,9 @@ class ClientMachine:
             return
         operations = self._close(request_id).frame.operations
         count = len(operations)
+        is_pinned = _is_pinned(operations[0])
         try:
-            found = outcomes(operations[0].kind, count, count > 1, reply)
+            found = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
         except MalformedReply as error:
             found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
         if operations[0].kind == "topology" and self._discovery is not None:
@@ -215,7 +258,7 @@ class ClientMachine:
         refused_whole = reply.get("ok") is not True
         again: list[Operation] = []
         for operation, outcome in zip(operations, found, strict=True):
-            if isinstance(outcome, ClientError):
+            if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
                 crowded = count > 1 and (refused_whole or operation.kind == "get")
                 if self._retries.should_retry(operation, outcome, address, crowded, now):
                     again.append(operation)
@@ -229,8 +272,8 @@ class ClientMachine:
         self._apply_topology(now)
 
     def outdated(self) -> list[str]:
-        """Return the addresses that need a new connection and have no request in flight."""
-        asked = {request.address for request in self._in_flight.values()}
+        """Return the addresses that need a new connection and have no request in flight other than a watch's."""
+        asked = {each.address for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0])}
         return [address for address in self.links.outdated if address not in asked]
 
     def link_changed(self, address: str, state: LinkState, now: float) -> None:
@@ -257,6 +300,8 @@ class ClientMachine:
 
     def sweep(self, now: float) -> None:
         """Fail the operations whose deadline has passed."""
+        if self.watches.running:
+            self.watches.check_due(now)
         late = now - MARGIN_SECONDS
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
@@ -277,7 +322,8 @@ class ClientMachine:
             operation.settle(queue_timeout())
 
     def close(self) -> None:
-        """Fail all pending operations. The failure is definite unless the operation is in flight."""
+        """Fail all pending operations. The failure is definite unless the operation is in flight. Stop all watches."""
+        self.watches.close()
         for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed = [], [], []
@@ -287,7 +333,7 @@ class ClientMachine:
 
     def _admit(self, now: float) -> None:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
-        if self._submitted:
+        if self._submitted and not self.watches.holds(now):
             operations, self._submitted = self._submitted, []
             room = (
                 MAX_PENDING_OPERATIONS
@@ -376,6 +422,8 @@ class ClientMachine:
                 for operation in operations:
                     operation.settle(unknown_outcome(f"the connection to {address} was lost", "connection lost"))
                 operations = self._orders.ended(operations)
+            elif _is_pinned(operations[0]):
+                operations.pop().settle(Unreachable(f"the connection to {address} was lost"))
             self._waiting += operations
 
     def _ask_for_topology(self) -> None:

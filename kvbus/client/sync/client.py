@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import getrandbits, random
 from select import POLLIN, poll
@@ -15,12 +15,13 @@ from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
-from kvbus.client.api.watch import Change
+from kvbus.client.api.watch import Watch
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import CLIENT_NAME, BlockingOperations
-from kvbus.client.sync.shared_polling import Call, SharedPoller
+from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
+from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
@@ -120,29 +121,32 @@ class Client(BlockingOperations):
             key=key,
         )
 
-    def watch(self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0) -> Generator[Change, None, None]:
-        """Yield the current values of the keys that start with ``prefix``, and then their changes, indefinitely.
+    def watch(
+        self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0, keyspace: str | None = None
+    ) -> Changes:
+        """Watch the keys that start with ``prefix``: yield their current values and then their changes.
 
         The watch delivers the latest state of every key and never delivers an older state after a newer one. It may
-        skip intermediate states.
+        skip intermediate states. It uses this client's connections, and it runs until it or the client is closed.
 
         A :class:`~kvbus.client.api.watch.Change` whose ``key`` is None means that the watch has caught up. This marker
         follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
-        are unreachable.
+        are unreachable. The watch then logs a warning and keeps trying.
 
-        The watch uses its own thread and connections until the generator is closed.
+        The call returns when the watch has started, so the watch covers every later write.
 
         Args:
             prefix: The key prefix. The default matches all keys.
             initial: Whether to yield the current values first.
             beat_s: The heartbeat interval in seconds.
+            keyspace: The keyspace to use instead of the client's default.
 
         Returns:
-            A generator of changes.
+            An iterator over the changes. Any thread may call its ``close`` method.
 
         Raises:
-            ClientError: The keyspace cannot be watched, or this client is not allowed to watch it. The generator raises
-                this error.
+            ClientError: No node is reachable, the keyspace cannot be watched, or this client is not allowed to watch
+                it.
 
         Example::
 
@@ -150,22 +154,11 @@ class Client(BlockingOperations):
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        from kvbus.client.aio.client import AsyncClient
-        from kvbus.client.sync.watch import changes_in_thread
-
-        async def watch() -> AsyncGenerator[Change, None]:
-            async with AsyncClient(
-                self._addresses,
-                keyspace=self._terms.keyspace,
-                deadline_ms=self._terms.deadline_ms,
-                routing=self._routing,
-                expected=self._expected,
-                key=self._key,
-            ) as client:
-                async for change in client.watch(prefix, initial=initial, beat_s=beat_s):
-                    yield change
-
-        return changes_in_thread(watch)
+        watch = Watch(self._terms, prefix, keyspace, initial=initial, beat_s=beat_s)
+        changes = Changes(watch, self._wait_until)
+        self._wait_until(watch.is_start_decided, watch)
+        watch.raise_error()
+        return changes
 
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
@@ -185,7 +178,7 @@ class Client(BlockingOperations):
         return Lock(self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform)
 
     def close(self) -> None:
-        """Close all connections. The client cannot be used afterwards."""
+        """Stop all watches and close all connections. The client cannot be used afterwards."""
         self._closed = True
         if os.getpid() != self._process:
             return
@@ -232,7 +225,9 @@ class Client(BlockingOperations):
         """
         if self._is_changing:
             self._wiring.abandon()
+            watches = self._machine.watches
             self._connect()
+            self._machine.watches.take_over(watches)
             for operation in turns.in_flight():
                 if operation.kind in WRITES:
                     operation.settle(unknown_outcome("a signal handler interrupted the client", "interrupted"))
@@ -240,14 +235,20 @@ class Client(BlockingOperations):
                     self._machine.submit(operation)
         self._is_changing = True
 
-    def _run(self, operations: Sequence[Operation]) -> None:
+    def _wait_until(self, condition: Callable[[], bool], new_watch: Watch | None = None) -> None:
+        """Start ``new_watch`` if it is given, and poll the network until ``condition`` holds."""
+        self._run((), ConditionCall(condition), new_watch)
+
+    def _run(self, operations: Sequence[Operation], call: Call | None = None, new_watch: Watch | None = None) -> None:
         """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
         process = os.getpid()
         turns = self._pollers.get(process) or self._pollers.setdefault(process, SharedPoller())
         if turns.is_nested:
+            if call is not None:
+                raise RuntimeError("a signal handler cannot wait for a watch of the client that it has interrupted")
             self._run_on_new_client(operations)
             return
-        call = Call(operations)
+        call = call or Call(operations)
         try:
             turns.enter(call)
             with turns.lock:
@@ -255,6 +256,9 @@ class Client(BlockingOperations):
                     # After a fork, the existing connections belong to the parent.
                     self._connect()
                 if self._closed:
+                    if isinstance(call, ConditionCall) and new_watch is None:
+                        self._machine.watches.close()
+                        return
                     raise RuntimeError("the client is closed; open a new one")
                 self._begin_change(turns)
                 if turns.try_lead(call):
@@ -262,6 +266,8 @@ class Client(BlockingOperations):
                     self._process_ready(self._poller.poll(0))
                 for operation in operations:
                     self._machine.submit(operation)
+                if new_watch is not None:
+                    self._machine.watches.add(new_watch)
                 call.is_submitted = True
                 self._exchange()
                 self._is_changing = False

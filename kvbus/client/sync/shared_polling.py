@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
@@ -53,6 +53,20 @@ class Call:
         """Wait for a wake-up. The wait has a timeout, because a signal handler may have interrupted the notifier."""
         with suppress(Empty):
             self._wakeups.get(timeout=_RECHECK_SECONDS)
+
+
+class ConditionCall(Call):
+    """A call that waits for a condition instead of operations, for example for the next change of a watch."""
+
+    __slots__ = ("_condition",)
+
+    def __init__(self, condition: Callable[[], bool]) -> None:
+        super().__init__(())
+        self._condition = condition
+
+    def is_complete(self) -> bool:
+        """Return whether the condition holds. Any thread may call this method."""
+        return self._condition()
 
 
 class SharedPoller:

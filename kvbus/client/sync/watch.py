@@ -1,69 +1,53 @@
-"""The blocking client's watch, which runs an asyncio watch in a background thread."""
+"""The iterator that the blocking client's ``watch`` returns."""
 
 from __future__ import annotations
 
-import asyncio
-import os
-from collections.abc import AsyncGenerator, Callable, Generator
-from queue import Empty, Full, Queue
-from threading import Event, Thread
+from collections.abc import Callable, Generator
+from types import TracebackType
+from typing import NoReturn, Self
 
-from kvbus.client.api.watch import Change
-
-_MAX_BUFFERED = 1000
-_POLL_SECONDS = 0.1
+from kvbus.client.api.watch import Change, Watch
 
 
-def changes_in_thread(watch: Callable[[], AsyncGenerator[Change, None]]) -> Generator[Change, None, None]:
-    """Run ``watch`` in a thread with its own event loop, yield its changes and re-raise its errors."""
-    told: Queue[Change | BaseException] = Queue(_MAX_BUFFERED)
-    is_over = Event()
+class Changes(Generator[Change, None, None]):
+    """The changes of one watch. The watch stops when you close this iterator or drop the last reference to it.
 
-    async def hand_over(changes: AsyncGenerator[Change, None]) -> None:
-        async for change in changes:
-            while True:
-                try:
-                    told.put_nowait(change)
-                except Full:
-                    await asyncio.sleep(_POLL_SECONDS / 10)
-                else:
-                    break
+    The iterator is also a context manager, which closes it on exit.
+    """
 
-    async def follow() -> None:
-        changes = watch()
-        handing_over = asyncio.ensure_future(hand_over(changes))
-        try:
-            while not (is_over.is_set() or handing_over.done()):
-                await asyncio.wait([handing_over], timeout=_POLL_SECONDS)
-        finally:
-            handing_over.cancel()
-            (end,) = await asyncio.gather(handing_over, return_exceptions=True)
-            await changes.aclose()
-        if isinstance(end, Exception):
-            raise end
+    def __init__(self, watch: Watch, wait_until: Callable[[Callable[[], bool]], None]) -> None:
+        self._watch = watch
+        self._wait_until = wait_until
 
-    def run() -> None:
-        try:
-            asyncio.run(follow())
-        except BaseException as error:
-            told.put(error)
+    def send(self, value: None, /) -> Change:
+        """Wait for the next change and return it, as ``next`` does."""
+        watch = self._watch
+        while (change := watch.take()) is None:
+            if watch.is_over:
+                raise StopIteration
+            self._wait_until(watch.is_readable)
+        return change
 
-    thread = Thread(target=run, name="kvbus-watch", daemon=True)
-    thread.start()
-    process = os.getpid()
-    try:
-        while True:
-            if os.getpid() != process:
-                raise RuntimeError("a watch belongs to the process that started it; call watch() again after a fork")
-            change = told.get()
-            if isinstance(change, BaseException):
-                raise change
-            yield change
-    finally:
-        is_over.set()
-        while thread.is_alive():
-            # Drain the queue, because the thread may be blocked on adding an error to it.
-            try:
-                told.get(timeout=_POLL_SECONDS)
-            except Empty:
-                continue
+    def throw(
+        self,
+        kind: type[BaseException] | BaseException,
+        error: BaseException | object = None,
+        traceback: TracebackType | None = None,
+        /,
+    ) -> NoReturn:
+        """Stop the watch and raise the exception, as a generator does."""
+        self.close()
+        raise error if isinstance(error, BaseException) else kind
+
+    def close(self) -> None:
+        """Stop the watch and end the iteration. Any thread or signal handler may call this method."""
+        self._watch.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        self.close()

@@ -41,6 +41,10 @@ class FeatureGate:
             for operation in (*feature.operations, *feature.options)
         }
 
+    def has(self, member: str, feature: str) -> bool:
+        """Return whether the latest hello of the peer called ``member`` announced ``feature``."""
+        return not self._lacking(feature, [member])
+
     def require(self, feature: str, document: Document) -> None:
         """Check that every member of ``document`` is connected and supports ``feature``.
 

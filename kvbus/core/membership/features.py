@@ -42,10 +42,12 @@ CANCEL_LEAVE = "cancel_leave"
 RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
 
+WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
+    WATCH_RELAY: Feature(),
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),

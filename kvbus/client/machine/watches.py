@@ -1,0 +1,414 @@
+"""Runs all watches of one client over that client's connections. It uses no socket, thread or clock.
+
+A watch divides the partitions among a few nodes. A *feed* is the part of a watch that follows one node, and
+:class:`kvbus.client.api.watch.NodeWatch` decides what a feed requests. If the client has no connection to a feed's
+node, a connected node relays the requests.
+
+Each feed has at most one request in flight, and all feeds share one window of requests. A feed pauses while its watch's
+buffer is full. The node's change log and the resynchronization make up for the pause.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
+from math import inf
+from typing import Any, Protocol, cast
+
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import NO_OPTIONS, RequestParams
+from kvbus.client.api.watch import LAG_SECONDS, NodeWatch, Source, Watch, WatchState, choose_sources, covers
+from kvbus.client.failures import Unreachable
+from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import BadRequest, ClientError, Internal, TooLarge, Unauthorized, UnknownKeyspace, Unsupported
+
+logger = logging.getLogger("kvbus.client")
+
+MAX_BUFFERED = 1000
+"""The number of unread changes at which a watch pauses. Each feed may add one more batch."""
+MAX_REQUESTS = 4096
+"""The window of requests in flight. It is half of the client's limit and half of a node's limit per connection."""
+_CROWDED_WAIT_MS = 250
+"""The longest wait of a long poll while the feeds outnumber the window and must take turns."""
+_CHECK_SECONDS = 0.02
+_REPEAT_SECONDS = 0.02
+"""The minimum interval between two requests for the topology."""
+_PAUSE_SECONDS = 0.1
+_AVOID_SECONDS = 2.0
+"""How long a watch avoids a failed node. This is also the longest backoff after repeated failures."""
+_CONNECT_SECONDS = 0.3
+"""How long a new client's watches wait for connections to the members before they use a relay."""
+_REUSE_SECONDS = 1.0
+_HOLD_SECONDS = 1.0
+_WARN_SECONDS = 10.0
+_CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
+_PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported)
+
+
+class WatchRequest(Operation):
+    """A request of a watch. It must go to ``address``, unless that is None. Its outcome is the undecoded reply."""
+
+    __slots__ = ("address", "on_outcome")
+
+    def __init__(
+        self, kind: str, params: RequestParams, address: str | None, on_outcome: Callable[[Outcome], object]
+    ) -> None:
+        super().__init__(kind, params, None)
+        self.address = address
+        self.on_outcome = on_outcome
+
+    def settle(self, outcome: Outcome) -> None:
+        """Pass the outcome on instead of storing it."""
+        self.on_outcome(outcome)
+
+
+class Transport(Protocol):
+    """The part of the client's state machine that watches use."""
+
+    @property
+    def batch_keys(self) -> int:
+        """The maximum number of keys in one request."""
+        ...
+
+    def connected_members(self) -> Mapping[str, str]:
+        """Return the address of each node that has a verified connection, by the node's name."""
+        ...
+
+    def connect_to_members(self, topology: Fields) -> None:
+        """Connect to all members, even with direct routing."""
+        ...
+
+
+_Exchange = Generator[tuple[str, RequestParams] | None, Fields, None]
+"""A generator that yields requests and receives their replies. It yields None when the feed has caught up."""
+
+
+class _Feed:
+    """The part of a watch that follows one node. ``address`` is that of the node, or that of its relay."""
+
+    steps: _Exchange
+
+    def __init__(self, owner: _Running, source: Source, address: str, *, is_relayed: bool, now: float) -> None:
+        self.owner, self.source, self.address, self.is_relayed = owner, source, address, is_relayed
+        self.begun_at = self.paused_at = now
+        self.request: tuple[str, RequestParams] | None = None
+        self.has_replied = False
+        # Whether the feed has caught up since the watch's last heartbeat.
+        self.has_caught_up = False
+
+
+class _Running:
+    """The progress of one watch."""
+
+    def __init__(self, watch: Watch) -> None:
+        self.watch = watch
+        self.state: WatchState | None = None
+        self.feeds: list[_Feed] = []
+        self.paused: list[_Feed] = []
+        self.partitions = 0
+        # The partitions whose initial state has been read.
+        self.begun: set[int] = set()
+        self.avoided: dict[str, float] = {}
+        # When to assign the partitions that have no feed. It is None while every partition has one.
+        self.plan_at: float | None = 0.0
+        self.pause = _PAUSE_SECONDS
+        # Since when some partition has lacked a feed that has received a reply, or None if no partition lacks one.
+        self.stalled_since: float | None = None
+        self.error: ClientError | None = None
+        self.has_warned = False
+
+
+class Watches:
+    """The watches of one client.
+
+    Attributes:
+        is_due: Whether :meth:`step` has work to do.
+        running: The watches that have not stopped, as of the last check.
+    """
+
+    def __init__(self, transport: Transport) -> None:
+        self.is_due = False
+        self.running: list[_Running] = []
+        self._transport = transport
+        self._now = self._checked_at = 0.0
+        # Outcomes are processed in the next step, because the state machine is not re-entrant.
+        self._completed: deque[Callable[[], None]] = deque()
+        self._ready: deque[_Feed] = deque()
+        self._requests: list[Operation] = []
+        self._in_flight = 0
+        # The latest pair of replies to hello and topology, which all watches share, and the pair that is arriving.
+        self._description: dict[str, Fields] = {}
+        self._arriving: dict[str, Fields] = {}
+        self._asked_at = self._described_at = -inf
+        self._unanswered = 0
+        self._relay_after: float | None = None
+        self._holding: list[Watch] = []
+        self._held_since: float | None = None
+
+    def add(self, watch: Watch, *, holds_operations: bool = False) -> None:
+        """Start a watch. With ``holds_operations``, the client's other operations wait briefly until it has started."""
+        self.running.append(_Running(watch))
+        if holds_operations:
+            self._holding.append(watch)
+        self._checked_at, self.is_due = 0.0, True
+
+    def take_over(self, other: Watches) -> None:
+        """Continue the watches of an abandoned state machine. They resynchronize, as they do after a node fails."""
+        for running in other.running:
+            running.feeds, running.paused, running.plan_at = [], [], 0.0
+        self.running, self.is_due = other.running, True
+
+    def close(self) -> None:
+        """Stop all watches."""
+        for running in self.running:
+            running.watch.close()
+        self.running = []
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether new operations are waiting for a watch to start."""
+        return self._held_since is not None and any(not (each.has_started or each.is_over) for each in self._holding)
+
+    def holds(self, now: float) -> bool:
+        """Return whether new operations must wait, so that a starting watch does not take them for initial values."""
+        if not self._holding:
+            return False
+        if self._held_since is None:
+            self._held_since = now
+        if self.is_holding and now < self._held_since + _HOLD_SECONDS:
+            return True
+        self._holding, self._held_since = [], None
+        return False
+
+    def check_due(self, now: float) -> None:
+        """Set ``is_due`` if the periodic check is due."""
+        self.is_due = self.is_due or now >= self._checked_at + _CHECK_SECONDS
+
+    def step(self, now: float) -> list[Operation]:
+        """Process the outcomes that have arrived, and return the requests to send."""
+        if now > self._now + LAG_SECONDS:
+            # Nobody has called the blocking client, or the event loop was blocked.
+            for running in self.running:
+                if running.state is not None:
+                    running.state.lagged_at = now
+        self._now = now
+        while self._completed:
+            self._completed.popleft()()
+        if now >= self._checked_at + _CHECK_SECONDS:
+            self._checked_at = now
+            self.running = [running for running in self.running if not running.watch.is_over]
+            for running in self.running:
+                if running.paused or running.plan_at is not None or running.stalled_since is not None:
+                    self._check(running)
+        while self._ready and self._in_flight < MAX_REQUESTS:
+            self._send(self._ready.popleft())
+        self.is_due = False
+        requests, self._requests = self._requests, []
+        return requests
+
+    def _request(self, kind: str, params: RequestParams, address: str | None, then: Callable[[Outcome], None]) -> None:
+        def on_outcome(outcome: Outcome) -> None:
+            self._in_flight -= 1
+            self._completed.append(partial(then, outcome))
+            self.is_due = True
+
+        request = WatchRequest(kind, params, address, on_outcome)
+        request.deadline = self._now + params.deadline_ms / 1000
+        self._in_flight += 1
+        self._requests.append(request)
+
+    def _check(self, running: _Running) -> None:
+        """Resume paused feeds, replace failed ones, and report a watch that makes no progress."""
+        watch, now = running.watch, self._now
+        if running.paused and len(watch.changes) < MAX_BUFFERED:
+            if running.state is not None and now > running.paused[0].paused_at + LAG_SECONDS:
+                running.state.lagged_at = now
+            self._ready += running.paused
+            running.paused = []
+        if running.plan_at is not None:
+            if running.stalled_since is None:
+                running.stalled_since = now
+            # A new watch reuses a recent description of the cluster. After a failure, a watch needs a new one.
+            running.plan_at = running.plan_at or now - _REUSE_SECONDS
+            if self._described_at >= running.plan_at:
+                self._plan(running)
+            elif now >= running.plan_at:
+                self._describe_cluster()
+        if running.stalled_since is None or watch.is_over or running.paused:
+            return
+        seconds = now - running.stalled_since
+        error = running.error or Unreachable("no node responded to the watch; start a node or give other addresses")
+        if not watch.has_started:
+            if seconds >= watch.params.deadline_ms / 1000:
+                watch.fail(error)
+        elif seconds >= _WARN_SECONDS and not running.has_warned:
+            running.has_warned = True
+            message = "a watch in keyspace %s has been unable to follow its keys for %d s and keeps trying: %s"
+            logger.warning(message, watch.params.keyspace, seconds, error)
+
+    def _describe_cluster(self) -> None:
+        """Request the topology and the keyspaces, unless that is in progress or has just been done."""
+        if not self._unanswered and self._now >= self._asked_at + _REPEAT_SECONDS:
+            self._asked_at, self._unanswered, self._arriving = self._now, 2, {}
+            for kind, fields in (("topology", NO_OPTIONS), ("hello", (("v", 1),))):
+                self._request(kind, _CLUSTER_PARAMS.with_fields(fields), None, partial(self._on_description, kind))
+
+    def _on_description(self, kind: str, outcome: Outcome) -> None:
+        self._unanswered -= 1
+        if isinstance(outcome, ClientError):
+            for running in self.running:
+                if running.plan_at is not None:
+                    running.error = outcome
+                    if isinstance(outcome, _PERMANENT_ERRORS):
+                        running.watch.fail(outcome)
+            return
+        self._arriving[kind] = cast("Fields", outcome)
+        if len(self._arriving) == 2:
+            self._description, self._described_at, self._checked_at = self._arriving, self._asked_at, 0.0
+
+    def _plan(self, running: _Running) -> None:
+        """Start feeds for the partitions that have none."""
+        watch, now, topology = running.watch, self._now, self._description["topology"]
+        if running.state is None:
+            keyspaces = cast("Mapping[str, Fields]", self._description["hello"]["keyspaces"])
+            if watch.params.keyspace not in keyspaces:
+                watch.fail(UnknownKeyspace(f"no keyspace {watch.params.keyspace!r}; there are: {', '.join(keyspaces)}"))
+                return
+            running.partitions = len(cast("Sequence[object]", topology["owners"]))
+            is_older = partial(_is_older, str(keyspaces[watch.params.keyspace]["mode"]))
+            running.state = WatchState(watch.params, watch.prefix, running.partitions, is_older)
+        connected = self._transport.connected_members()
+        # Identify nodes by name, because a node may advertise no address or one that leads nowhere.
+        nodes = [{**node, "client": node["name"]} for node in cast("Sequence[Mapping[str, Any]]", topology["nodes"])]
+        indirect = [node["name"] for node in nodes if node["name"] not in connected]
+        down = [node["name"] for node in nodes if node["name"] in indirect and node.get("status") != "up"]
+        self._relay_after = self._relay_after or now + _CONNECT_SECONDS
+        if len(indirect) > len(down) and now < self._relay_after:
+            return
+        followed = {partition for feed in running.feeds for partition in feed.source.partitions}
+        missing = [partition for partition in range(running.partitions) if partition not in followed]
+        avoided = [name for name, until in running.avoided.items() if until > now]
+        relays = sorted(connected, key=avoided.__contains__)
+        keyspace = watch.params.keyspace
+        sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)
+        if not relays or sum(len(source.partitions) for source in sources) < len(missing):
+            running.plan_at = now + _PAUSE_SECONDS
+            return
+        running.plan_at = None
+        for source in sources:
+            name = source.member.name
+            address = connected.get(name) or connected[relays[0]]
+            feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
+            delivers = watch.is_initial or not running.begun.isdisjoint(source.partitions)
+            node = NodeWatch(running.state, source, Operation, lambda: self._now, tells_first=delivers)
+            feed.steps = self._exchange(feed, node)
+            feed.request = next(feed.steps)
+            running.feeds.append(feed)
+            self._ready.append(feed)
+
+    def _exchange(self, feed: _Feed, node: NodeWatch) -> _Exchange:
+        """Translate the operations of ``node`` into requests to the feed's address."""
+        relay = (("member", feed.source.member.name),) if feed.is_relayed else NO_OPTIONS
+        steps = node.steps(feed.owner.watch.beat_seconds)
+        operations = next(steps)
+        while True:
+            results: list[Outcome] = []
+            if not operations:
+                yield None
+            elif operations[0].kind == "watch":
+                results.append((yield "watch", operations[0].terms.with_fields(relay)))
+            while len(results) < len(operations):
+                keys = tuple(each.key for each in operations[len(results) :][: self._transport.batch_keys])
+                params = feed.owner.watch.params.with_fields((("keys", keys), *(relay or (("with_ttl", True),))))
+                reply = yield "watch" if relay else "mget", params
+                found = outcomes("get", len(keys), True, {**reply, "ok": True})
+                # If the reply had no room for some values, read again from the first of them.
+                full = (index for index, each in enumerate(found) if index and isinstance(each, TooLarge))
+                results += found[: next(full, None)]
+            operations = steps.send(results)
+
+    def _send(self, feed: _Feed) -> None:
+        running = feed.owner
+        if running.watch.is_over:
+            return
+        if running.watch.has_started and len(running.watch.changes) >= MAX_BUFFERED:
+            feed.paused_at = self._now
+            running.paused.append(feed)
+            return
+        assert feed.request is not None
+        kind, params = feed.request
+        if self._in_flight + len(self._ready) >= MAX_REQUESTS:
+            options = dict(params.options)
+            if "wait_ms" in options:
+                options["wait_ms"] = min(cast("int", options["wait_ms"]), _CROWDED_WAIT_MS)
+                params = params._replace(options=tuple(options.items()))
+        self._request(kind, params, feed.address, partial(self._on_reply, feed))
+
+    def _on_reply(self, feed: _Feed, outcome: Outcome) -> None:
+        running, watch = feed.owner, feed.owner.watch
+        if watch.is_over or running.state is None:
+            return
+        failure = outcome if isinstance(outcome, ClientError) else None
+        if failure is None:
+            try:
+                feed.request = feed.steps.send(cast("Fields", outcome))
+            except ClientError as error:
+                failure = error
+            except MalformedReply as error:
+                failure = Internal(f"{feed.address} sent a reply that breaks the protocol: {error}")
+        watch.changes += running.state.pending
+        running.state.pending.clear()
+        if failure is not None:
+            self._on_failure(feed, failure)
+        else:
+            feed.has_replied = True
+            self._on_progress(feed)
+        watch.notify()
+
+    def _on_progress(self, feed: _Feed) -> None:
+        running, watch = feed.owner, feed.owner.watch
+        if running.plan_at is None and all(each.has_replied for each in running.feeds):
+            running.stalled_since, running.error, running.has_warned = None, None, False
+        if feed.request is None:
+            running.begun.update(feed.source.partitions)
+            feed.has_caught_up = True
+            if running.plan_at is None and all(each.has_caught_up for each in running.feeds):
+                for each in running.feeds:
+                    each.has_caught_up = False
+                watch.add_heartbeat()
+            feed.request = next(feed.steps)
+        # Without initial values, a write could still be mistaken for one until all of them have been read.
+        watch.has_started = watch.is_initial or len(running.begun) == running.partitions
+        self._ready.append(feed)
+
+    def _on_failure(self, feed: _Feed, error: ClientError) -> None:
+        running, now, name = feed.owner, self._now, feed.source.member.name
+        is_too_old = isinstance(error, Unsupported) or (isinstance(error, BadRequest) and "no field" in error.message)
+        if feed.is_relayed and is_too_old:
+            # A direct connection to the member works with every version, so the watch tries that too.
+            self._transport.connect_to_members(self._description["topology"])
+            if isinstance(error, BadRequest):
+                error = Unsupported(
+                    f"this client cannot reach {name}, and the node at {feed.address} is too old to relay a watch; "
+                    "upgrade kvbus there, or make the members' client addresses reachable"
+                )
+        elif isinstance(error, _PERMANENT_ERRORS):
+            running.watch.fail(error)
+            return
+        running.feeds.remove(feed)
+        running.error, running.avoided[name] = error, now + _AVOID_SECONDS
+        # Back off, because every new feed reads all of its keys again.
+        # A watch that is starting retries quickly, because its caller is waiting.
+        is_repeated = running.watch.has_started and now - feed.begun_at < _AVOID_SECONDS
+        running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
+        running.plan_at = running.plan_at or now + running.pause
+
+
+def _is_older(mode: str, one: bytes | None, other: bytes | None) -> bool:
+    # Import lazily, because a mode's package is large and this comparison is rarely needed.
+    from kvbus.plugins import token_dots
+
+    return covers(token_dots(mode, other or b""), token_dots(mode, one or b""))

@@ -1,0 +1,163 @@
+"""The client's state machine runs watches over its own connections, through a relay if necessary."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.client.api import requests
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import default_params
+from kvbus.client.api.watch import Watch
+from kvbus.client.failures import Unreachable
+from kvbus.client.machine import watches
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.membership.feature_gate import FeatureGate
+from kvbus.errors import BadRequest, ReadOnly, UnknownKeyspace, Unsupported
+from kvbus.testing.harness.simulated import SimulatedCluster
+from kvbus.wire.watch_relay import WatchRelay
+
+KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
+PARAMS = default_params("default", 1000)
+
+
+def lone_node():
+    cluster = SimulatedCluster(1, KEYSPACES)
+    # A new node rejects watches until its Raft groups have leaders.
+    cluster.sleep(5)
+    return cluster
+
+
+def start(shell, prefix=b"", keyspace="default", *, initial=True, holds=False):
+    watch = Watch(PARAMS, prefix, keyspace, initial=initial, beat_s=1.0)
+    shell.machine.watches.add(watch, holds_operations=holds)
+    shell._schedule()
+    return watch
+
+
+def read(watch):
+    return [(change.key, change.value) for change in iter(watch.take, None) if change.key is not None]
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_watch_follows_all_keys_through_one_node_while_other_nodes_fail(keyspace):
+    cluster = SimulatedCluster(5, KEYSPACES)
+    client, shell = cluster.client(keyspace=keyspace), cluster.world.open_shell("n1")
+    keys = [b"k%d" % number for number in range(40)]
+    client.put_many(dict.fromkeys(keys, b"first"), raise_on_error=True)
+    watch = start(shell, keyspace=keyspace)
+    cluster.sleep(2)
+    assert sorted(read(watch)) == sorted((key, b"first") for key in keys)
+    for _ in range(2):
+        (running,) = shell.machine.watches.running
+        name = next(feed.source.member.name for feed in running.feeds if feed.is_relayed)
+        cluster.kill(name)
+        cluster.sleep(5)
+        value = f"without {name} at {cluster.now()}".encode()
+        client.put_many(dict.fromkeys(keys, value), raise_on_error=True)
+        cluster.sleep(3)
+        assert dict(read(watch)) == dict.fromkeys(keys, value)
+        cluster.start(name)
+        cluster.wait_converged()
+    assert len(shell.machine.links.addresses) == 1
+
+
+@pytest.mark.parametrize("old", ["relay", "member"])
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_older_nodes_need_direct_connections(monkeypatch, old, is_reachable):
+    def reject(*_):
+        raise BadRequest("watch has no field 'member'")
+
+    if old == "relay":
+        monkeypatch.setattr(WatchRelay, "forward", reject)
+    else:
+        monkeypatch.setattr(FeatureGate, "has", lambda *_: False)
+    cluster = SimulatedCluster(5, KEYSPACES)
+    shell = cluster.world.open_shell("n1")
+    if not is_reachable:
+        monkeypatch.setattr(shell.machine, "connect_to_members", lambda _: None)
+    watch = start(shell, initial=False)
+    cluster.sleep(7)
+    if is_reachable:
+        cluster.client().put_many({b"k%d" % number: b"v" for number in range(40)}, raise_on_error=True)
+        cluster.sleep(1)
+        assert len(read(watch)) == 40
+    else:
+        with pytest.raises(Unsupported, match="upgrade kvbus there"):
+            read(watch)
+
+
+def test_watch_that_cannot_start_fails_and_a_running_one_warns_and_recovers(caplog):
+    cluster = lone_node()
+    shell = cluster.world.open_shell()
+    running, misspelt = start(shell), start(shell, keyspace="nowhere")
+    cluster.sleep(1)
+    with pytest.raises(UnknownKeyspace):
+        read(misspelt)
+    cluster.kill("n1")
+    late = start(shell)
+    cluster.sleep(30)
+    with pytest.raises(Unreachable):
+        read(late)
+    assert caplog.text.count("keeps trying") == 1
+    cluster.start("n1")
+    cluster.client().put(b"k", b"v")
+    cluster.sleep(3)
+    assert read(running) == [(b"k", b"v")]
+
+
+def test_rejected_watch_is_retried_with_backoff(monkeypatch):
+    cluster = lone_node()
+    start(cluster.world.open_shell())
+    cluster.sleep(1)
+    attempts = []
+
+    def reject(*_):
+        attempts.append(cluster.now())
+        raise ReadOnly("the disk is full")
+
+    monkeypatch.setattr("kvbus.core.watch.handler.Watches.handle", reject)
+    cluster.sleep(15)
+    assert attempts[2] - attempts[1] < 1
+    assert 2 <= attempts[-1] - attempts[-2] < 2.5
+
+
+def test_operations_issued_after_a_watch_without_initial_values_are_reported():
+    cluster = SimulatedCluster(3, KEYSPACES)
+    cluster.client().put(b"old", b"v")
+    shell = cluster.world.open_shell(routing="topology")
+    watch = start(shell, initial=False, holds=True)
+    shell.submit(requests.put(Operation, PARAMS, b"new", b"v", None, {}))
+    cluster.sleep(2)
+    assert read(watch) == [(b"new", b"v")]
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_unread_watch_has_a_bounded_buffer_and_reports_a_key_that_came_and_went(keyspace):
+    cluster = lone_node()
+    client = cluster.client(keyspace=keyspace)
+    jobs = {b"job/%d" % number: b"work" for number in range(3000)}
+    client.put_many(jobs, raise_on_error=True)
+    watch = start(cluster.world.open_shell(), keyspace=keyspace)
+    cluster.sleep(1)
+    client.put(b"claim", b"worker", ttl_ms=1000)
+    cluster.sleep(3)
+    assert watches.MAX_BUFFERED <= len(watch.changes) <= 2 * watches.MAX_BUFFERED
+    found = []
+    for _ in range(6):
+        found += read(watch)
+        cluster.sleep(0.2)
+    assert dict(found) == {**jobs, b"claim": None}
+
+
+def test_watches_that_outnumber_the_window_take_turns(monkeypatch):
+    monkeypatch.setattr(watches, "MAX_REQUESTS", 8)
+    cluster = lone_node()
+    shell = cluster.world.open_shell()
+    started = [start(shell, b"%d/" % number) for number in range(24)]
+    cluster.sleep(3)
+    assert len(shell.machine._in_flight) == 8
+    cluster.client().put_many({b"%d/k" % number: b"v" for number in range(24)}, raise_on_error=True)
+    cluster.sleep(3)
+    assert [read(watch) for watch in started] == [[(b"%d/k" % number, b"v")] for number in range(24)]
+    shell.close()
+    assert all(watch.is_over for watch in started)
