@@ -53,11 +53,11 @@ def test_a_witness_affects_neither_the_name_nor_the_data_centre_of_a_new_node(mo
     assert f"KVBUS_CLUSTER__JOIN={json.dumps(['tcp://n1:1', 'tcp://n2:1'])}" in variables
 
 
-def test_a_witness_does_not_fill_its_data_centre_in_a_local_cluster(monkeypatch):
+def test_a_witness_does_not_fill_its_data_centre_in_a_local_cluster(monkeypatch, tmp_path):
     dcs = {"n1": "east", "n2": "west", "witness": "east"}
     members = [
         Member(name=name, client="", peer="", gossip="", dc=dcs[name], witness=name == "witness") for name in dcs
     ]
     shared = {"members": members, "replicas": {"east": 1, "west": 1}}
     monkeypatch.setattr(add_node, "load_config", lambda path, environ: SimpleNamespace(name=path.name, **shared))
-    assert add_node._next_dc([SimpleNamespace(config=name) for name in dcs]) == "east"
+    assert add_node._next_dc([SimpleNamespace(config=name, data_dir=tmp_path) for name in dcs]) == "east"
