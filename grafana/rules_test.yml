@@ -285,3 +285,19 @@ tests:
           - labels: ALERTS{alertname="KvbusStrangerAtPeerPort", alertstate="firing", severity="warning", job="kv", instance="n1"}
             value: 1
       - { eval_time: 19m, expr: 'ALERTS{alertstate="firing"}' }
+
+  - name: backups stop, the node restarts, and backups resume
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x1700" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="n1"}', values: "0 60x100 0x1500 96000x97" }
+      - { series: 'kvbus_build_info{job="kv", instance="n2", cluster="never"}', values: "1x1700" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="n2"}', values: "0x1700" }
+    promql_expr_test:
+      - { eval_time: 26h, expr: ALERTS }
+      - eval_time: 26h5m
+        expr: ALERTS{alertstate="firing"}
+        exp_samples:
+          - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
+            value: 1
+      - { eval_time: 27h, expr: ALERTS }

@@ -172,3 +172,13 @@ groups:
         annotations:
           summary: "A process without the cluster's credentials is connecting to the peer or gossip port of {{ $labels.instance }}."
           runbook: docs/OPERATING.md#kvbusstrangeratpeerport
+
+      # A node forgets the time when it restarts, so the rule looks back 30 days. A cluster without backups never alerts.
+      - alert: KvbusBackupTooOld
+        expr: >-
+          time() - (max by (job, cluster) (max_over_time(kvbus_last_backup_timestamp_seconds[30d])
+          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0) > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."
+          runbook: docs/OPERATING.md#kvbusbackuptooold

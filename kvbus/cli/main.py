@@ -9,6 +9,9 @@ from typing import Annotated
 import typer
 
 from kvbus import __version__
+from kvbus.cli.backup.create import backup
+from kvbus.cli.backup.listing import backups
+from kvbus.cli.backup.restore import restore
 from kvbus.cli.cluster import autoscale, keygen, keyspace, local, members, node
 from kvbus.cli.cluster.init.command import init
 from kvbus.cli.connection import choose_key
@@ -95,6 +98,14 @@ _add_panel(
         "replicas": (members.replicas, "Raise the replication factor or add a data centre."),
         "autoscale": (autoscale.autoscale, "Add and remove nodes as the load changes."),
         "keyspace": (keyspace.app, "Add, change or drop a keyspace."),
+    },
+)
+_add_panel(
+    "Back up and restore",
+    {
+        "backup": (backup, "Back up a running cluster to a directory or to S3."),
+        "backups": (backups, "List and verify backups."),
+        "restore": (restore, "Restore a backup into a cluster of any size."),
     },
 )
 _add_panel(

@@ -36,6 +36,8 @@ class Capabilities:
         write_quorum: The replicas that a write needs, as text.
         read_sees: The data that a read is guaranteed to see, as text.
         without_quorum: The outcome of an operation that does not reach those replicas, as text.
+        supports_backup: Whether the mode implements ``Mode.exporter``, which ``kvbus backup`` needs.
+        uses_rev_base: Whether the mode serves ``cas`` and adds the keyspace's ``rev_base`` to its revisions.
     """
 
     settings: tuple[str, ...] = CONSISTENCY_SETTINGS
@@ -49,6 +51,8 @@ class Capabilities:
     write_quorum: str = _UNKNOWN
     read_sees: str = _UNKNOWN
     without_quorum: str = _UNKNOWN
+    supports_backup: bool = False
+    uses_rev_base: bool = False
 
     def as_map(self) -> dict[str, object]:
         """Return the form that the reply to ``hello`` contains."""
@@ -77,7 +81,12 @@ class Capabilities:
 
 BUILT_IN: Mapping[str, Capabilities] = {
     "ap": Capabilities(
-        replicas=ALL_OWNERS, opens_keyspaces=True, drops_keyspaces=True, keeps_siblings=True, uses_quorums=True
+        replicas=ALL_OWNERS,
+        opens_keyspaces=True,
+        drops_keyspaces=True,
+        keeps_siblings=True,
+        uses_quorums=True,
+        supports_backup=True,
     ),
     "cp": Capabilities(
         settings=(),
@@ -89,6 +98,8 @@ BUILT_IN: Mapping[str, Capabilities] = {
         write_quorum="majority",
         read_sees="the last write",
         without_quorum="rejected",
+        supports_backup=True,
+        uses_rev_base=True,
     ),
 }
 """The modes that every released version has.

@@ -61,6 +61,7 @@ class DroppedKeyspace(NamedTuple):
     name: str
     generation: int
     mode: str
+    rev_base: int = 0
 
     @property
     def space(self) -> int:
@@ -79,6 +80,7 @@ class Keyspace:
             replies with ``degraded``. With ``"quorum"``, they are strict quorums.
         conflicts: With ``"siblings"``, clients receive all concurrent versions. With ``"newest"``, the last write wins.
         generation: The number of earlier keyspaces of this name that were dropped.
+        rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
 
     name: str
@@ -89,6 +91,7 @@ class Keyspace:
     availability: str = "always"
     conflicts: str = "siblings"
     generation: int = 0
+    rev_base: int = 0
     space: int = field(init=False)
     hash_prefix: bytes = field(init=False)
 

@@ -53,6 +53,8 @@ class Metrics:
         self.merkle_exchanges_total = 0
         self.merkle_keys_repaired_total = 0
         self.collected_keys_total = 0
+        # The Unix time at which the newest backup that was reported to this process began, or 0.
+        self.last_backup_ms = 0
 
     def requests(self, op: str, mode: str, outcome: str) -> Histogram:
         """Return the histogram ``request_seconds{op,mode,outcome}``, creating it on first use."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
+from kvbus.core.backup.handler import BACKUP_OPERATIONS, Exports
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.digests import replica_digests
 from kvbus.core.dropped_data import DroppedData
@@ -32,7 +33,16 @@ from kvbus.core.topology.membership import KINDS, Membership
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import WATCH, Watches
 from kvbus.core.watch.relay import RELAY_KINDS, Relay
-from kvbus.errors import BadRequest, ClientError, Corrupt, CorruptionError, ShuttingDown, UnknownKeyspace, Unsupported
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    Corrupt,
+    CorruptionError,
+    ShuttingDown,
+    StaleEpoch,
+    UnknownKeyspace,
+    Unsupported,
+)
 from kvbus.ports.mode import Mode, ModeContext
 
 PROTOCOL_VERSION = 1
@@ -137,6 +147,7 @@ class Node:
         self._membership = protocols.membership
         self._watches = watches
         self._relay = relay
+        self._exports = Exports(context, self.modes, self.capabilities)
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
         self._gate = protocols.gate
         # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
@@ -203,6 +214,8 @@ class Node:
             self._watches.step(tick, self.stopping or bool(self.links.rejected_reason), out)
         if self._relay is not None and self._relay.is_active:
             self._relay.finish_step(tick, out)
+        if self._exports.pins:
+            self._exports.step(tick, out)
         if not (self._readiness.is_address_confirmed or self.starting):
             self._readiness.confirm_address(tick.now)
         out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
@@ -335,6 +348,7 @@ class Node:
         found["peer_protocol_errors_total"] = self.metrics.peer_protocol_errors_total
         found["bad_requests_total"] = self.metrics.bad_requests_total
         found["damaged_reads_total"] = self.metrics.damaged_reads_total
+        found["backup_pins"] = len(self._exports.pins)
         found["topology_epoch"] = self.topology.epoch
         found["moving_replicas"] = len(pending_moves(self.topology.state))
         if self._membership is not None:
@@ -415,11 +429,24 @@ class Node:
             if call.op == WATCH and self._watches is not None:
                 tick.scans += self._watches.handle(request, self.lacks_data(), tick.now, out)
                 return
+            if call.op in BACKUP_OPERATIONS:
+                self._handle_backup_request(request, tick, out)
+                return
             call.fields = self._node_reply_fields(call.op, request.fields, tick)
         except ClientError as error:
             out.fail(call, error)
             return
         out.reply(call)
+
+    def _handle_backup_request(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
+        if reason := self._unsupported.get(request.call.op):
+            raise Unsupported(reason)
+        if self.stopping or self._is_closed or self.links.rejected_reason:
+            raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
+        if self.starting or tick.is_renewed or tick.is_filling:
+            # The modes have not processed this tick yet, so their view of the replicas is out of date.
+            raise StaleEpoch("the node is starting, or its topology is changing; try again")
+        self._exports.handle(request, tick.now, out)
 
     def _node_reply_fields(self, op: str, fields: Mapping[str, object], tick: Tick) -> dict[str, object]:
         if op == "hello":

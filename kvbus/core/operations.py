@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-Scope = Literal["key", "batch", "range", "node", "membership", "fault", "reserved"]
+Scope = Literal["key", "batch", "range", "node", "membership", "fault", "backup", "reserved"]
 Role = Literal["any", "read", "write", "admin"]
 ReplyShape = Literal["values", "version", "number", "fields"]
 Overlap = Literal["never", "equal_options", "always"]
@@ -20,7 +20,7 @@ class OperationSpec(NamedTuple):
 
     Attributes:
         scope: What the operation addresses. A mode serves ``key``, ``batch`` and ``range`` operations, and the node
-            serves ``node``, ``membership`` and ``fault`` operations. Every mode rejects a ``reserved`` operation.
+            serves ``node``, ``membership``, ``fault`` and ``backup`` operations. Every mode rejects a ``reserved`` one.
         role: The lowest role that permits the operation. ``any`` also ignores a client's keyspace restrictions.
         arguments: The request fields that set no option. Every operation also accepts ``COMMON_FIELDS``.
         options: The other request fields. Each mode declares which of them it supports.
@@ -105,6 +105,11 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.compact": OperationSpec("node", "admin"),
     "admin.digests": OperationSpec("node", "admin"),
     "admin.repair": OperationSpec("node", "admin", ("partition",)),
+    "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms",)),
+    "admin.pause": OperationSpec("backup", "admin"),
+    "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale"), feature="backup"),
+    "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after")),
+    "admin.unpin": OperationSpec("backup", "admin", ("pin",)),
     "admin.join": OperationSpec(
         "membership",
         "admin",

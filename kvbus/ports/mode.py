@@ -23,6 +23,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.ports.engine import Engine
+from kvbus.ports.export import Exporter
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -164,6 +165,16 @@ class Mode(Protocol):
         """
         message = f"mode {keyspace.mode} cannot drop keyspaces"
         raise NotImplementedError(message)
+
+    def exporter(self) -> Exporter:
+        """Return the part of the mode that supports backups.
+
+        The node calls this method only if the plug-in declares the capability ``supports_backup``.
+
+        Raises:
+            NotImplementedError: The mode does not support backups.
+        """
+        raise NotImplementedError("the mode declares the capability supports_backup, but has no exporter")
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition as known to this node. A leaderless mode returns an empty mapping."""

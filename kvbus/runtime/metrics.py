@@ -119,6 +119,11 @@ class NodeCollector(Collector):
             value=metrics.damaged_reads_total,
         )
         yield from _repair_metrics(node)
+        yield GaugeMetricFamily(
+            "kvbus_last_backup_timestamp_seconds",
+            "Unix time at which the last complete backup began, or 0 if none has completed since the node started.",
+            value=metrics.last_backup_ms / 1e3,
+        )
         if (mode := node.modes.get("cp")) is not None:
             yield from _raft(mode.status())
             yield _group_leader_metric(node.topology, node.identity.me, mode.leaders())

@@ -34,6 +34,7 @@ _SWARM_FAULTS = (
     "raise_replicas",
     "add_scratch",
     "drop_scratch",
+    "backup",
 )
 _MAY_BE_NEGATIVE = ("seed", "by_ms")
 _MAX_VALUE = 1_000_000_000
@@ -75,6 +76,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "add_scratch": {"mode": str, "via": str},
     "drop_scratch": {"via": str},
     "corrupt_table": {"node": str, "position": float},
+    "backup": {},
     "lose_log_tail": {"node": str, "bytes": int},
 }
 """The fault kinds and their parameters, apart from the time. Source: docs/TORTURE.md, "Plans"."""

@@ -74,7 +74,7 @@ class Intake:
             **dict.fromkeys(in_scope("key"), self._single),
             **dict.fromkeys(in_scope("batch"), self._batch),
             **dict.fromkeys(in_scope("range"), self._scan),
-            **dict.fromkeys(in_scope("node", "membership", "fault"), self._node_request),
+            **dict.fromkeys(in_scope("node", "membership", "fault", "backup"), self._node_request),
         }
 
     def open(self, name: str, keyspace: ServedKeyspace) -> None:

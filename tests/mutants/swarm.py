@@ -6,17 +6,22 @@ from collections.abc import Mapping
 from dataclasses import replace
 from unittest.mock import patch
 
+from kvbus.consensus.messages import Output
 from kvbus.core import keyspace
+from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology, changes, replication_factor
 from kvbus.core.topology.change_requests import ChangeFunction, ChangeRequests
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
 from kvbus.torture.plan import SWARM
+from kvbus_modes.ap.export import ApExporter
 from kvbus_modes.ap.repair import rebalancing
+from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.versions import record
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change
 from kvbus_modes.cp.requests import counters
+from kvbus_modes.cp.requests.dispatch import Requests
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -97,7 +102,39 @@ def founding_replicas_are_forgotten() -> None:
     replace_function(original, raise_replicas)
 
 
+def backup_does_not_pause() -> None:
+    """A leader keeps proposing writes between the two rounds of a backup."""
+    original = Requests.propose
+
+    def propose(self: Requests, now: float, output: Output, out: Effects) -> None:
+        with patch.object(self, "paused_until", 0.0):
+            original(self, now, output, out)
+        if now >= self.paused_until:
+            self.paused_until = 0.0
+
+    replace_method(Requests, "propose", propose)
+
+
+def backup_trusts_one_owner() -> None:
+    """An AP owner is pinned without being reconciled with the other owners."""
+
+    def reconcile(self: ApExporter, preparation: object, peer: NodeIndex, partitions: object) -> Work:
+        yield None
+        return b""
+
+    replace_method(ApExporter, "_reconcile", reconcile)
+    replace_method(ApExporter, "may_lack_writes", lambda *arguments: False)
+
+
 MUTANTS = [
+    Mutant(
+        "backup-does-not-pause", "a backup has a CP write without its predecessor", backup_does_not_pause,
+        by=("backups",), theme=SWARM,
+    ),
+    Mutant(
+        "backup-trusts-one-owner", "a backup lacks an acknowledged AP write", backup_trusts_one_owner,
+        by=("backups",), theme=SWARM,
+    ),
     Mutant(
         "incr-id-expires", "an increment's id expires with its counter", increment_id_expires,
         by=("counted once",), theme=SWARM,

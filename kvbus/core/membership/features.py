@@ -22,8 +22,8 @@ class Feature:
     Attributes:
         operations: Kinds of client operations, as in ``RequestColumns.kind``.
         options: Fields of ``Options`` that are unset by default.
-        settings: Fields of ``Keyspace`` with their allowed values. The first value is the default, which describes the
-            behaviour of versions without the feature.
+        settings: Fields of ``Keyspace`` with their allowed values, which are names or a range of integers. The first
+            value is the default, which describes the behaviour of versions without the feature.
         is_stored: Whether the operations store data that a version without the feature would misread. Such a member
             then blocks them even while it is down, because it receives the data when it returns.
     """
@@ -31,7 +31,7 @@ class Feature:
     operations: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
     is_stored: bool = False
-    settings: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+    settings: Mapping[str, tuple[str, ...] | range] = field(default_factory=dict[str, tuple[str, ...] | range])
 
 
 def _gated_kinds(feature: str) -> tuple[str, ...]:
@@ -46,6 +46,7 @@ WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
+    "rev_base": Feature(settings={"rev_base": range(1 << 62)}),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     WATCH_RELAY: Feature(),
     CANCEL_LEAVE: Feature(),
@@ -62,9 +63,16 @@ def mode_features(modes: Iterable[str]) -> list[str]:
     return [MODE_PREFIX + mode for mode in modes if mode not in BUILT_IN]
 
 
-def gated_settings() -> dict[str, tuple[str, ...]]:
+def gated_settings() -> dict[str, tuple[str, ...] | range]:
     """Return the allowed values of every keyspace setting that belongs to a feature."""
     return {name: values for feature in FEATURES.values() for name, values in feature.settings.items()}
+
+
+def is_allowed(name: str, value: object) -> bool:
+    """Return whether ``name`` is a keyspace setting that belongs to a feature, and ``value`` is one of its values."""
+    values = gated_settings().get(name, ())
+    # A range would compare any other type with each of its integers.
+    return type(value) is (int if isinstance(values, range) else str) and value in values
 
 
 def gated_values(keyspace: Keyspace) -> dict[str, object]:

@@ -22,6 +22,7 @@ from kvbus.core.membership.features import (
     RAISE_REPLICAS,
     gated_settings,
     how_to_get,
+    is_allowed,
 )
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS
@@ -205,6 +206,11 @@ class ChangeRequests:
         if mode not in self._installed or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
             self._gate.require_mode(mode, self._installed, document)
         capabilities = self._installed[mode]
+        if known is None and capabilities.uses_rev_base:
+            # Revisions keep growing if the name of a restored keyspace is dropped and used again.
+            base = replace(
+                base, rev_base=max((each.rev_base for each in document.dropped if each.name == name), default=0)
+            )
         if rejected := capabilities.rejected_settings(fields):
             raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
         keyspace = Keyspace(
@@ -221,8 +227,12 @@ class ChangeRequests:
         if is_first:
             self._check_first_keyspace(mode, document)
         gated: dict[str, Any] = {
-            key: _one_of(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
+            key: _gated_value(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
         }
+        if gated["rev_base"] and not capabilities.uses_rev_base:
+            raise BadRequest(f"mode {mode} has no revisions; omit rev_base")
+        if gated["rev_base"] < base.rev_base:
+            raise BadRequest(f"rev_base is {base.rev_base} and cannot be lowered, because revisions must not repeat")
         after = changes.set_keyspace(document, replace(keyspace, **gated))
         if not (is_first or capabilities.opens_keyspaces or after is document):
             raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
@@ -268,6 +278,15 @@ def _one_of(known: Collection[str], fields: Mapping[str, object], name: str, abs
     found = _text(fields, name, absent)
     if found not in known:
         raise BadRequest(f"{name} must be one of {', '.join(known)}, not {found[:64]!r}")
+    return found
+
+
+def _gated_value(values: tuple[str, ...] | range, fields: Mapping[str, object], name: str, absent: object) -> object:
+    if not isinstance(values, range):
+        return _one_of(values, fields, name, str(absent))
+    found = fields.get(name, absent)
+    if not is_allowed(name, found):
+        raise BadRequest(f"{name} must be an integer from {values[0]} to {values[-1]}")
     return found
 
 

@@ -267,7 +267,10 @@ def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
     return replace(
         document.next(),
         keyspaces=tuple(each for each in document.keyspaces if each.name != keyspace.name),
-        dropped=(*document.dropped, DroppedKeyspace(keyspace.name, keyspace.generation, keyspace.mode)),
+        dropped=(
+            *document.dropped,
+            DroppedKeyspace(keyspace.name, keyspace.generation, keyspace.mode, keyspace.rev_base),
+        ),
         features=tuple(sorted({*document.features, DROP_KEYSPACE})),
     )
 

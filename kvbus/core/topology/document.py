@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, cast
 from zlib import crc32
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.membership.features import FEATURES, MODE_PREFIX, gated_settings, gated_values
+from kvbus.core.membership.features import FEATURES, MODE_PREFIX, gated_values, is_allowed
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
@@ -267,9 +267,7 @@ def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:
 
 def _keyspace(fields: Mapping[str, object], dropped: Iterable[DroppedKeyspace]) -> Keyspace:
     gated: dict[str, Any] = {name: value for name, value in fields.items() if name not in KEYSPACE_SETTINGS}
-    if unknown := [
-        f"{name} = {value!r}" for name, value in gated.items() if value not in gated_settings().get(name, ())
-    ]:
+    if unknown := [f"{name} = {value!r}" for name, value in gated.items() if not is_allowed(name, value)]:
         raise ValueError(f"keyspace {fields['name']} has unknown settings ({', '.join(unknown)}); upgrade kvbus")
     return Keyspace(
         name=str(fields["name"]),

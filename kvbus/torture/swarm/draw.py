@@ -43,6 +43,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"reconfiguration {seed}")
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
+    faults += _draw_backups(seed, seconds)
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
@@ -50,6 +51,13 @@ def _draw_workloads(rng: Random) -> tuple[str, ...]:
     """Choose each workload with probability 1/2. Touches run together with TTLs."""
     chosen = tuple(name for name in WORKLOADS if name != "touches" and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
+
+
+def _draw_backups(seed: int, seconds: float) -> list[Fault]:
+    """Schedule backups for a third of the seeds. A separate generator leaves the seed's other faults unchanged."""
+    rng = Random(f"backups {seed}")
+    count = rng.randint(2, 5) if rng.random() < 1 / 3 else 0
+    return [Fault(rounded(rng.uniform(0.0, seconds)), "backup") for _ in range(count)]
 
 
 def _layout(rng: Random, nodes: int) -> str:

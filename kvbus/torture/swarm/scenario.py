@@ -20,6 +20,7 @@ from kvbus.testing.revisions import growing_revisions
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.plan import Plan
+from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
@@ -113,6 +114,10 @@ class SwarmScenario:
         self._workloads: list[_Workload] = []
         self._watcher: Watcher | None = None
         self._scratch: Scratch | None = None
+        self._backups = Backups(
+            world, Random(f"backup {plan.seed}"), lambda: [each.session for each in self._workloads]
+        )
+        self._has_backups = any(fault.kind == "backup" for fault in plan.faults)
         self._end = 0.0
         self._stuck = ""
 
@@ -132,12 +137,15 @@ class SwarmScenario:
             self._add_workload(name, mode)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
+        if self._has_backups:
+            self._backups.write_chain(self._end)
         if any(fault.kind in SCRATCH_FAULTS for fault in plan.faults):
             self._scratch = Scratch(plan, world, self._clients)
             self._scratch.start(self._end)
         for fault in plan.faults:
             actor = self._scratch if self._scratch is not None and fault.kind in SCRATCH_FAULTS else operator
-            timeline.at(timeline.now + fault.at, partial(actor.apply, fault))
+            action = self._backups.take if fault.kind == "backup" else partial(actor.apply, fault)
+            timeline.at(timeline.now + fault.at, action)
         timeline.run(plan.seconds + CLIENT_TIMEOUT_SECONDS)
         operator.end_faults()
         if not self._recover("after the faults stopped"):
@@ -153,6 +161,10 @@ class SwarmScenario:
         self._connect()
         timeline.run(_ELECTION_SECONDS)
         self._wait(_CONVERGENCE_SECONDS, self._has_converged)
+        if self._has_backups:
+            self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
+            self._backups.take()
+            self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
         for workload in self._workloads:
             workload.read_all()
         if self._scratch is not None:
@@ -189,6 +201,8 @@ class SwarmScenario:
             if workload.counters is not None:
                 found.append(workload.counters.verdict())
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
+        if self._has_backups:
+            verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
         # A watcher may have seen an AP write that a fault legitimately destroyed later.
         if self._watcher is not None and (self._plan.mode == "cp" or operator.losses.weak_writes_after < 0):
             verdicts.append(self._watcher.verdict())

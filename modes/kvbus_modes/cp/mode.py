@@ -26,6 +26,7 @@ from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError, Un
 from kvbus.ports.mode import Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.export import CpExporter
 from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import Outcome
 from kvbus_modes.cp.raft.replicas import Replicas
@@ -57,13 +58,14 @@ class CpMode(Mode):
         self._keyspaces = {name: ks for name, ks in context.keyspaces.items() if ks.mode == MODE}
         self._locators = {name: Locator(topology, ks) for name, ks in self._keyspaces.items()}
         self._next_batch = context.incarnation << _BATCH_BITS
-        self._calls = Calls(context.me, topology, context.metrics)
+        self._calls = Calls(context.me, topology, context.metrics, self._keyspaces)
         self._replicas = Replicas(context, self._committed, self._applied)
         self._requests = Requests(links, topology, self._replicas, self._new_batch)
         self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._dispatch)
         self._scans = Scans(topology.raft_group_of, self._send_to_leader, self._read_stale, self._complete_scan)
         self._put_batcher = PutBatcher()
         self._output = Output()
+        self._exporter = CpExporter(context, self._replicas, self._requests, self._output)
         self._forwards = ForwardFilter(_BATCH_BITS)
         # Responses to peers whose link is down, each with the time at which it expires.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
@@ -127,6 +129,10 @@ class CpMode(Mode):
         peers.
         """
         return self._calls.pending + (self._leading + len(self._requests.in_flight) if self._stop_by is not None else 0)
+
+    def exporter(self) -> CpExporter:
+        """Return the part of the mode that supports backups."""
+        return self._exporter
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition whose leader this node knows."""

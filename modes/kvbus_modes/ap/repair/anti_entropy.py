@@ -2,7 +2,8 @@
 
 An *exchange* uses these requests:
 
-- ``ROOTS`` returns the shared partitions whose roots differ.
+- ``ROOTS`` returns the shared partitions whose roots differ. Without roots, it returns the partitions of which the
+  responder has a complete replica.
 - ``BUCKETS`` returns the buckets of one partition that differ, with their keys and fingerprints. If the requester has
   no keys in the partition, the responder sends all records instead.
 - ``WANTED`` makes the responder send the requested records as WRITEs. The response is empty.
@@ -208,6 +209,13 @@ class AntiEntropy:
         urgent = bool(head.flags & frames.URGENT)
         self._background.begin(_SERVING, peer, work, out, urgent=urgent, answers=head.batch)
 
+    def serve_complete(self, peer: NodeIndex, head: Head, partitions: Sequence[int], out: Effects) -> None:
+        """Respond to a ROOTS without roots. ``partitions`` are those of which this node has a complete replica."""
+        if head.epoch != self._topology.epoch:
+            out.send_peer(peer, self._background.refusal(head.batch))
+        else:
+            self._background.begin(_SERVING, peer, _respond(partitions), out, urgent=True, answers=head.batch)
+
     def _answer(self, peer: NodeIndex, keyspace: Keyspace, kind: int, frame: bytes) -> Work:
         if kind == frames.WANTED:
             return self._serve_wanted(frames.read_wanted(frame))
@@ -234,7 +242,7 @@ class AntiEntropy:
             if self._replica.is_filling:
                 yield from self._filling.stream_from(peer, keyspace)
                 compared += self._filling.comparable_heads(peer, keyspace)
-            for partition in (yield from self._differing(keyspace, peer)):
+            for partition in (yield from self.differing(keyspace, peer)):
                 if not is_all and self._far.should_skip(peer, partition, self._links.reachable()):
                     is_whole = False
                     continue
@@ -250,7 +258,11 @@ class AntiEntropy:
             yield PeerRequest(frames.EQUAL, 0, b"")
         return b""
 
-    def _differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, list[int]]:
+    def complete_at_peer(self, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, Sequence[int]]:
+        """Return the partitions that the peer owns and is neither rebuilding nor taking over."""
+        return frames.read_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, b"")))
+
+    def differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, list[int]]:
         """Return the shared partitions whose roots differ from the peer's.
 
         A write during the comparison makes a partition differ briefly. A partition is therefore returned only if it
@@ -376,6 +388,11 @@ class AntiEntropy:
                 is_whole = is_whole and not any(refused[:4])
         if not is_whole:
             raise PeerCannotServe
+
+
+def _respond(partitions: Sequence[int]) -> Work:
+    yield None
+    return frames.numbers(partitions)
 
 
 def _add_fingerprints(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:

@@ -36,6 +36,8 @@ _ABSENT = ABSENT.to_bytes(4, "little")
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
+IMPOSSIBLE_REVISION = _EXPIRES
+"""A revision that no record has."""
 
 Outcome: TypeAlias = int | ClientError
 """The result of a write: the index of its entry, or the error that prevented it."""
@@ -109,7 +111,7 @@ def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
     The entry is a conditional delete that expects an impossible revision. The condition always fails, so live records
     stay. Applying a failed condition still removes an expired or empty record.
     """
-    return Change(keys, [None] * len(keys), [_REVISION.pack(_EXPIRES)] * len(keys), wall_ms).encode()
+    return Change(keys, [None] * len(keys), [_REVISION.pack(IMPOSSIBLE_REVISION)] * len(keys), wall_ms).encode()
 
 
 def is_removed(outcome: Outcome) -> bool:
@@ -160,7 +162,7 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
                 if expected not in (None, _REVISION.pack(revision)) or (change.is_touch and not revision):
                     if record is not None and not revision:
                         records[key] = b""
-                    found.append(_conflict(revision))
+                    found.append(conflict(revision))
                     continue
                 if change.is_touch:
                     records[key] = _record(revision, current[0], change.expires_at_ms)
@@ -187,6 +189,7 @@ def _expected_records(
     return dict(zip(names, find(names), strict=True))
 
 
-def _conflict(revision: int) -> Conflict:
+def conflict(revision: int) -> Conflict:
+    """Return the error for a conditional write that found its key at ``revision``."""
     actual = f"its revision is {revision}" if revision else "it does not exist"
     return Conflict(f"the key is not at the expected revision: {actual}", details={"rev": revision})

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast
 
-from kvbus.core.keyspace import partition_of_key
+from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns
@@ -19,6 +19,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, Conflict
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
+from kvbus_modes.cp.requests.revisions import answer_with_base, expected_indexes, found_with_base
 
 MODE = "cp"
 OPERATIONS: Mapping[str, frozenset[str]] = {
@@ -62,6 +63,8 @@ def split_operations(
     for group, places in shares:
         part = columns if len(places) == len(engine_keys) else columns.select(places)
         keys, expected = [engine_keys[at] for at in places], part.contexts or [None] * len(places)
+        if part.contexts and locator.keyspace.rev_base:
+            expected = expected_indexes(expected, locator.keyspace.rev_base)
         values = part.values or [WITH_TTL if options.with_ttl else None] * len(places)
         yield part, GroupRequest(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
 
@@ -106,7 +109,8 @@ def _increments(
 class Calls:
     """Completes client operations. ``pending`` counts all operations in flight, and ``puts_in_flight`` the puts."""
 
-    def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics) -> None:
+    def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics, keyspaces: Mapping[str, Keyspace]) -> None:
+        self._keyspaces = keyspaces
         self._name = topology.members[me].name
         self._topology = topology
         self._metrics = metrics
@@ -132,6 +136,8 @@ class Calls:
             return
         self.pending -= len(columns.calls)
         receipt = self._receipt(group, found, term) if columns.options.receipt else None
+        if base := self._rev_base(columns):
+            found = [answer_with_base(answer, base) for answer in found]
         is_read, done = columns.kind == "get", 0
         for call, slot, answer in zip(columns.calls, columns.slots, found, strict=True):
             if columns.kind == "touch" and (isinstance(answer, Conflict) or not isinstance(answer, ClientError)):
@@ -162,6 +168,8 @@ class Calls:
     def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
         """Complete operations that need only a revision and, for a get, the values."""
         self.pending -= len(found)
+        if base := self._rev_base(columns):
+            found = [found_with_base(each, base) for each in found]
         is_read, reply = columns.kind == "get", out.replies.append
         for call, slot, (revision, values) in zip(columns.calls, columns.slots, found, strict=True):
             if call.settle(slot, revision, values if is_read else None):
@@ -173,6 +181,10 @@ class Calls:
         for call, slot in zip(columns.calls, columns.slots, strict=True):
             if call.refuse(slot, error):
                 out.reply(call)
+
+    def _rev_base(self, columns: RequestColumns) -> int:
+        keyspace = self._keyspaces.get(columns.keyspace)
+        return 0 if keyspace is None else keyspace.rev_base
 
     def _receipt(self, group: int, answers: Sequence[Answer], term: int) -> Receipt | None:
         """Build the consistency report (receipt) for the client.

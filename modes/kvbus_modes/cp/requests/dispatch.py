@@ -56,6 +56,8 @@ class Requests:
         self._forwarded: dict[int, Request] = {}
         # Maps each group to this step's writes. Appending and replicating them together costs about as much as one.
         self._writes: dict[int, list[Request]] = {}
+        # The time until which writes are held for a backup, or 0. See :mod:`kvbus_modes.cp.export`.
+        self.paused_until = 0.0
         # The groups with reads for which the leader has not requested confirmation yet.
         self.unconfirmed: dict[int, None] = {}
         # The last known leader of each group to which this node has forwarded requests.
@@ -191,6 +193,7 @@ class Requests:
 
     def replica_moved(self, number: int, now: float, output: Output, out: Effects) -> None:
         """Fail or redispatch the requests for a group whose replica has left this node."""
+        self._writes.pop(number, None)
         for request in [each for each in self.in_flight.values() if each.asked.group == number]:
             if request.phase is Phase.PROPOSED and request.is_write:
                 self._fail(request, _unknown_outcome("the replica has moved to another node"), now, out)
@@ -215,11 +218,13 @@ class Requests:
 
         Fail a request if it has timed out, or its group has been leaderless for too long.
         """
+        queued = {request.number for requests in self._writes.values() for request in requests}
         for request in list(self.in_flight.values()):
             if now >= request.deadline:
                 self._abort(request, "the deadline passed", now, out)
             elif request.phase is Phase.WAITING:
-                if now >= request.retry_at:
+                # A write that a pause holds back is already queued, and must not be queued a second time.
+                if now >= request.retry_at and request.number not in queued:
                     self._dispatch(request, now, output, out)
             elif request.phase is not Phase.FORWARDED and self._is_leaderless(request.asked.group, now):
                 self._abort(request, "too few members of the partition can be reached", now, out)
@@ -261,7 +266,12 @@ class Requests:
             self._writes.setdefault(group_request.group, []).append(request)
 
     def propose(self, now: float, output: Output, out: Effects) -> None:
-        """Append this step's writes to their groups' logs, in order of arrival."""
+        """Append this step's writes to their groups' logs, in order of arrival. A pause holds them back."""
+        if self.paused_until:
+            if now < self.paused_until:
+                out.wake(self.paused_until)
+                return
+            self.paused_until = 0.0
         writes, self._writes = self._writes, {}
         for number, found in writes.items():
             group = self._replicas.groups[number]

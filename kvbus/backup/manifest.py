@@ -1,0 +1,120 @@
+"""The manifest, which describes one backup and names its objects. Source: FORMAT.md."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+FORMAT = 1
+
+
+class StoredPage(NamedTuple):
+    """One object: its SHA-256 in hexadecimal, its size, and the number of keys in its page."""
+
+    name: str
+    size_bytes: int
+    keys: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class KeyspaceBackup:
+    """The part of a backup that holds one keyspace.
+
+    Attributes:
+        settings: The consistency settings that the keyspace's mode accepts.
+        max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
+        is_degraded: Whether acknowledged writes may be missing.
+    """
+
+    mode: str
+    settings: Mapping[str, object]
+    max_rev: int
+    is_degraded: bool
+    objects: Sequence[StoredPage]
+
+    @property
+    def keys(self) -> int:
+        """The number of keys."""
+        return sum(each.keys for each in self.objects)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Manifest:
+    """One backup.
+
+    Attributes:
+        taken_at_ms: The Unix time at which the backup began.
+        is_point_in_time: Whether all Raft groups were captured at a single point in time.
+    """
+
+    cluster: str
+    taken_at_ms: int
+    is_point_in_time: bool
+    keyspaces: Mapping[str, KeyspaceBackup]
+
+    @property
+    def name(self) -> str:
+        """The backup's name."""
+        return backup_name(self.taken_at_ms)
+
+    @property
+    def objects(self) -> list[StoredPage]:
+        """The objects of all keyspaces."""
+        return [each for keyspace in self.keyspaces.values() for each in keyspace.objects]
+
+    @property
+    def degraded(self) -> list[str]:
+        """The keyspaces that may lack acknowledged writes."""
+        return [name for name, keyspace in self.keyspaces.items() if keyspace.is_degraded]
+
+    def encode(self) -> bytes:
+        """Return the manifest's file: one line of JSON, and one line with the SHA-256 of the first."""
+        body = json.dumps({"format": FORMAT, **asdict(self)}).encode()
+        return body + _trailer(body)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Manifest:
+        """Decode the result of :meth:`encode`.
+
+        Raises:
+            ValueError: The file is corrupt, or a later version wrote it.
+        """
+        body = data.partition(b"\n")[0]
+        if data != body + _trailer(body):
+            raise ValueError("its checksum does not match")
+        try:
+            fields = json.loads(body)
+            if fields["format"] != FORMAT:
+                raise ValueError(f"it has format {fields['format']}, which needs a later version of kvbus")
+            return cls(
+                cluster=fields["cluster"],
+                taken_at_ms=fields["taken_at_ms"],
+                is_point_in_time=fields["is_point_in_time"],
+                keyspaces={name: _keyspace(each) for name, each in fields["keyspaces"].items()},
+            )
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"a field is missing or invalid ({error!r})") from error
+
+
+def backup_name(unix_ms: int) -> str:
+    """Return the name of a backup that began at ``unix_ms``, which is that time in the basic format of ISO 8601."""
+    time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=unix_ms)
+    return f"{time:%Y%m%dT%H%M%S}.{unix_ms % 1000:03}Z"
+
+
+def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
+    return KeyspaceBackup(
+        mode=fields["mode"],
+        settings=fields["settings"],
+        max_rev=fields["max_rev"],
+        is_degraded=fields["is_degraded"],
+        objects=[StoredPage(*each) for each in fields["objects"]],
+    )
+
+
+def _trailer(body: bytes) -> bytes:
+    return b"\n" + sha256(body).hexdigest().encode() + b"\n"

@@ -1,0 +1,291 @@
+"""The backup procedure, which pins snapshots on the nodes and pulls their pages. Source: PROTOCOL.md, "Backups".
+
+All keyspaces with Raft groups are pinned together, and a failure restarts all of them. Every other keyspace is backed
+up on its own, and a failure restarts only the partitions that were not finished.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import NamedTuple
+
+from kvbus.backup.manifest import KeyspaceBackup, StoredPage
+from kvbus.backup.steps import Ask, Parallel, Procedure, Reply, Sleep, Store, single
+from kvbus.backup.survey import Survey, survey
+from kvbus.errors import ClientError, Corrupt, NoQuorum, UnknownKeyspace, Unsupported
+
+_RETRY_SECONDS = 1.0
+_ATTEMPTS = 3
+"""The number of failed attempts at a snapshot of the Raft groups after which the backup fails."""
+_ROUNDS = 8
+"""The number of rounds without progress after which the backup fails. They leave time for an election or a restart."""
+_PAUSE_DEADLINE_MS, _UNPIN_DEADLINE_MS, _DEADLINE_MS = 1000, 1000, 10_000
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class BackupOptions:
+    """The options of one backup.
+
+    Attributes:
+        run_id: Random bytes that distinguish this backup's pins from those of other backups.
+        keyspaces: The keyspaces to back up. If there are none, all keyspaces are backed up.
+        each_group: Whether each Raft group is captured at its own point in time, without a pause.
+        allows_stale: Whether a single owner of a partition is enough in a mode without Raft groups.
+    """
+
+    run_id: bytes
+    keyspaces: Sequence[str] = ()
+    each_group: bool = False
+    allows_stale: bool = False
+
+
+class _Pinned(NamedTuple):
+    """A node's snapshot. ``failure`` explains why it lacks some of the requested partitions."""
+
+    node: str
+    pin: bytes
+    partitions: Sequence[int]
+    stale: Sequence[int]
+    failure: str
+
+
+@dataclass(slots=True)
+class _Exported:
+    """The stored pages of one partition of one keyspace."""
+
+    is_stale: bool
+    objects: list[StoredPage] = field(default_factory=list[StoredPage])
+    max_rev: int = 0
+
+
+class Backup:
+    """One backup. ``progress`` receives the number of finished partitions and the total, over all keyspaces."""
+
+    def __init__(self, options: BackupOptions, progress: Callable[[int, int], object]) -> None:
+        self._options, self._progress = options, progress
+        self._pin_numbers = count()
+        self._exported: dict[str, dict[int, _Exported]] = {}
+        self._generations: dict[str, int] = {}
+        self._partitions = 0
+
+    def run(self) -> Procedure[dict[str, KeyspaceBackup]]:
+        """Store the pages of all selected keyspaces, and return the keyspaces' entries for the manifest.
+
+        Raises:
+            ClientError: The backup cannot give its guarantees. The message names the cause.
+        """
+        first = yield from self._first_survey()
+        keyspaces = self._select(first)
+        self._partitions, self._exported = first.partitions, {name: {} for name in keyspaces}
+        self._generations = {name: each["generation"] for name, each in keyspaces.items()}
+        grouped = [name for name, each in keyspaces.items() if first.capabilities(each["mode"]).uses_raft_groups]
+        if grouped:
+            yield from self._back_up_groups(grouped, keyspaces[grouped[0]]["mode"], first)
+        for name, keyspace in keyspaces.items():
+            if name not in grouped:
+                yield from self._back_up_partitions(name, keyspace["mode"], first)
+        return {name: self._entry(keyspace, self._exported[name]) for name, keyspace in keyspaces.items()}
+
+    def _first_survey(self) -> Procedure[Survey]:
+        found = yield from survey()
+        for _ in range(_ROUNDS):
+            if found.replies:
+                return found
+            yield Sleep(_RETRY_SECONDS)
+            found = yield from survey()
+        node, error = next(iter(found.errors.items()), ("", None))
+        raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
+
+    def _select(self, found: Survey) -> dict[str, Reply]:
+        existing = found.keyspaces
+        for name in self._options.keyspaces:
+            if name not in existing:
+                raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(existing))}")
+        selected = {name: existing[name] for name in sorted(self._options.keyspaces or existing)}
+        for name, keyspace in selected.items():
+            if not found.capabilities(keyspace["mode"]).supports_backup:
+                raise Unsupported(
+                    f"keyspace {name} has mode {keyspace['mode']}, which does not support backups; export it with "
+                    "kvbus dump, and select the other keyspaces with --ks"
+                )
+        return selected
+
+    def _back_up_groups(self, names: Sequence[str], mode: str, found: Survey) -> Procedure[None]:
+        """Back up the keyspaces that share the Raft groups."""
+        failure = hint = ""
+        for attempt in range(_ATTEMPTS):
+            if attempt:
+                yield Sleep(_RETRY_SECONDS)
+                found = yield from survey()
+            leaders = yield from self._wait_for_leaders(mode, found)
+            pins, failure = yield from self._pin_groups(names[0], leaders)
+            hint = "" if self._options.each_group else ", or pass --each-group to capture each Raft group separately"
+            if failure:
+                yield Parallel([self._unpin(pinned, names[0]) for pinned in pins])
+                continue
+            errors = yield Parallel([self._export(pinned, names) for pinned in pins])
+            if not any(errors):
+                return
+            error: ClientError = next(filter(None, errors))
+            if isinstance(error, Corrupt):
+                raise error
+            failure, hint = error.message, ""
+            self._exported |= {name: {} for name in names}
+        raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
+
+    def _wait_for_leaders(self, mode: str, found: Survey) -> Procedure[dict[int, list[str]]]:
+        for _ in range(_ROUNDS):
+            if len(found.offers(mode)) == self._partitions:
+                break
+            yield Sleep(_RETRY_SECONDS)
+            found = yield from survey()
+        leaders = found.offers(mode)
+        if missing := self._partitions - len(leaders):
+            raise NoQuorum(
+                f"{missing} of {self._partitions} partitions have no Raft leader{found.absences()}; start the members "
+                "that are down, or select other keyspaces with --ks"
+            )
+        return leaders
+
+    def _pin_groups(self, keyspace: str, leaders: Mapping[int, Sequence[str]]) -> Procedure[tuple[list[_Pinned], str]]:
+        """Pin every partition on its leader. Return the pins, and the reason if they are not a complete snapshot."""
+        pauses: dict[str, int] = {}
+        chosen = {partition: nodes[0] for partition, nodes in leaders.items()}
+        if not self._options.each_group:
+            nodes = sorted({node for each in leaders.values() for node in each})
+            asks = [single(Ask(node, "pause", {"ks": keyspace}, _PAUSE_DEADLINE_MS)) for node in nodes]
+            claims: list[tuple[int, int, str]] = []
+            failure = "the leader of a Raft group has changed"
+            for node, reply in zip(nodes, (yield Parallel(asks)), strict=True):
+                if isinstance(reply, ClientError):
+                    failure = f"{node}: {reply.message}"
+                else:
+                    pauses[node] = reply["pause"]
+                    claims += [(term, partition, node) for partition, term in reply["terms"]]
+            # A deposed leader may still claim a partition, so the highest term wins.
+            chosen = {partition: node for _, partition, node in sorted(claims)}
+            if len(chosen) < self._partitions:
+                return [], failure
+        pins: list[_Pinned] = yield Parallel(
+            [
+                self._pin(node, keyspace, partitions, {"pause": pauses[node]} if pauses else {})
+                for node, partitions in _by_node(chosen).items()
+            ]
+        )
+        return pins, next((pinned.failure for pinned in pins if pinned.failure), "")
+
+    def _back_up_partitions(self, name: str, mode: str, found: Survey) -> Procedure[None]:
+        """Back up one keyspace, and take each partition from one of its owners."""
+        done, idle_rounds = self._exported[name], 0
+        attempts: Counter[tuple[int, str]] = Counter()
+        while True:
+            before, offers = len(done), found.offers(mode)
+            chosen: dict[int, str] = {}
+            load: Counter[str] = Counter()
+            for partition in sorted(offers.keys() - done.keys()):
+                _, _, node = min((attempts[partition, each], load[each], each) for each in offers[partition])
+                chosen[partition] = node
+                load[node] += 1
+                attempts[partition, node] += 1
+            errors = yield Parallel([self._pin_and_export(node, name, each) for node, each in _by_node(chosen).items()])
+            if len(done) == self._partitions:
+                return
+            idle_rounds = 0 if len(done) > before else idle_rounds + 1
+            if idle_rounds == _ROUNDS:
+                raise self._incomplete(name, next(filter(None, errors), None), found)
+            yield Sleep(_RETRY_SECONDS)
+            found = yield from survey()
+
+    def _incomplete(self, name: str, error: ClientError | None, found: Survey) -> ClientError:
+        if isinstance(error, Corrupt):
+            return error
+        cause = "no owner has a complete replica" if error is None else error.message
+        hint = "" if self._options.allows_stale else ", or pass --cl one to accept that writes may be missing"
+        return NoQuorum(
+            f"{self._partitions - len(self._exported[name])} of {self._partitions} partitions of {name} cannot be "
+            f"backed up: {cause}{found.absences()}; start or repair these members{hint}"
+        )
+
+    def _pin_and_export(self, node: str, keyspace: str, partitions: Sequence[int]) -> Procedure[ClientError | None]:
+        pinned = yield from self._pin(node, keyspace, partitions, {"stale": self._options.allows_stale})
+        error = yield from self._export(pinned, [keyspace])
+        return error or (NoQuorum(pinned.failure) if pinned.failure else None)
+
+    def _pin(
+        self, node: str, keyspace: str, partitions: Sequence[int], fields: Mapping[str, object]
+    ) -> Procedure[_Pinned]:
+        pin = self._options.run_id + b"%d" % next(self._pin_numbers)
+        ask = Ask(node, "pin", {"ks": keyspace, "pin": pin, "partitions": partitions, **fields}, _DEADLINE_MS)
+        while True:
+            reply = yield ask
+            if isinstance(reply, ClientError):
+                return _Pinned(node, pin, (), (), f"{node}: {reply.message}")
+            if not reply.get("pending"):
+                failure = f"{node}: {reply['reason']}" if len(reply["partitions"]) < len(partitions) else ""
+                return _Pinned(node, pin, reply["partitions"], reply["stale"], failure)
+
+    def _export(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
+        """Store all partitions of a pin and release the pin. Stop at the first error, and return it."""
+        try:
+            for keyspace in keyspaces:
+                for partition in pinned.partitions:
+                    self._exported[keyspace][partition] = yield from self._export_partition(pinned, keyspace, partition)
+                    self._progress(sum(map(len, self._exported.values())), self._partitions * len(self._exported))
+        except ClientError as error:
+            failure: ClientError | None = error
+        else:
+            failure = None
+        yield from self._unpin(pinned, keyspaces[0])
+        return failure
+
+    def _export_partition(self, pinned: _Pinned, keyspace: str, partition: int) -> Procedure[_Exported]:
+        def ask(after: bytes) -> Procedure[Reply | ClientError]:
+            fields = {"ks": keyspace, "pin": pinned.pin, "partition": partition, "after": after}
+            # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
+            fields["generation"] = self._generations[keyspace]
+            return single(Ask(pinned.node, "export", fields, _DEADLINE_MS))
+
+        exported = _Exported(partition in pinned.stale)
+        reply = yield from ask(b"")
+        while not isinstance(reply, ClientError):
+            if reply["after"] is None:
+                yield from _store(reply, exported)
+                return exported
+            # The node reads the next page while this one is stored.
+            _, reply = yield Parallel([_store(reply, exported), ask(reply["after"])])
+        place = f"{pinned.node} cannot export partition {partition} of {keyspace}"
+        if isinstance(reply, Corrupt):
+            raise Corrupt(f"{place}: {reply.message}; rebuild the node from an empty data directory")
+        raise NoQuorum(f"{place}: {reply.message}")
+
+    def _unpin(self, pinned: _Pinned, keyspace: str) -> Procedure[None]:
+        """Release a pin. An error is ignored, because the pin expires anyway."""
+        yield Ask(pinned.node, "unpin", {"ks": keyspace, "pin": pinned.pin}, _UNPIN_DEADLINE_MS)
+
+    @staticmethod
+    def _entry(keyspace: Reply, exported: Mapping[int, _Exported]) -> KeyspaceBackup:
+        parts = [exported[partition] for partition in sorted(exported)]
+        return KeyspaceBackup(
+            mode=keyspace["mode"],
+            settings=keyspace["settings"],
+            max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
+            is_degraded=any(part.is_stale for part in parts),
+            objects=[each for part in parts for each in part.objects],
+        )
+
+
+def _store(reply: Reply, exported: _Exported) -> Procedure[None]:
+    if reply["keys"]:
+        name, size_bytes = yield Store(reply["page"])
+        exported.objects.append(StoredPage(name, size_bytes, reply["keys"]))
+        exported.max_rev = max(exported.max_rev, reply["max_rev"])
+
+
+def _by_node(chosen: Mapping[int, str]) -> dict[str, list[int]]:
+    partitions: dict[str, list[int]] = {}
+    for partition, node in sorted(chosen.items()):
+        partitions.setdefault(node, []).append(partition)
+    return partitions

@@ -1,0 +1,53 @@
+"""The steps that a backup asks its driver to perform.
+
+A *procedure* is a generator that yields steps and receives their results. The command line drives procedures with
+sockets and files, and the simulator drives the same procedures in virtual time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+T = TypeVar("T")
+Reply: TypeAlias = Mapping[str, Any]
+
+
+class Discover(NamedTuple):
+    """Ask any node for ``topology``. The result is the reply or a ``ClientError``."""
+
+
+class Ask(NamedTuple):
+    """Send ``admin.OPERATION`` to the member named ``node``. The result is the reply or a ``ClientError``."""
+
+    node: str
+    operation: str
+    fields: Mapping[str, object]
+    deadline_ms: int
+
+
+class Store(NamedTuple):
+    """Store an encoded page durably. The result is the object's name and its size in bytes."""
+
+    page: bytes
+
+
+class Sleep(NamedTuple):
+    """Wait. The result is None."""
+
+    seconds: float
+
+
+class Parallel(NamedTuple):
+    """Run procedures concurrently. The result is the list of their results."""
+
+    procedures: Sequence[Procedure[Any]]
+
+
+Step: TypeAlias = Discover | Ask | Store | Sleep | Parallel
+Procedure: TypeAlias = Generator[Step, Any, T]
+
+
+def single(step: Step) -> Procedure[Any]:
+    """Return a procedure that performs one step and returns its result."""
+    return (yield step)

@@ -1,0 +1,71 @@
+"""Asks all members which keyspaces exist and which partitions each of them can export."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Reply, single
+from kvbus.core.capabilities import Capabilities
+from kvbus.errors import ClientError, Unauthorized, Unsupported
+
+_DEADLINE_MS = 2000
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The replies to ``admin.backup`` by node name, and the errors of the members that gave none."""
+
+    partitions: int
+    replies: Mapping[str, Reply]
+    errors: Mapping[str, ClientError]
+
+    @property
+    def keyspaces(self) -> Mapping[str, Reply]:
+        """The keyspaces in the newest topology, with their ``mode``, ``settings``, ``generation`` and ``rev_base``."""
+        return dict(self._newest.get("keyspaces", {}))
+
+    def capabilities(self, mode: str) -> Capabilities:
+        """Return the capabilities of a mode that is in use."""
+        return Capabilities.from_map(self._newest["modes"][mode])
+
+    def offers(self, mode: str) -> dict[int, list[str]]:
+        """Return the nodes that can export each partition in ``mode``. A partition without any is omitted."""
+        offers: dict[int, list[str]] = {}
+        for node, reply in self.replies.items():
+            for partition in reply["exportable"].get(mode, ()):
+                offers.setdefault(partition, []).append(node)
+        return offers
+
+    def absences(self) -> str:
+        """Return a clause that names the members without a reply, or an empty string."""
+        return f" (no reply from {', '.join(self.errors)})" if self.errors else ""
+
+    @property
+    def _newest(self) -> Reply:
+        return max(self.replies.values(), key=lambda reply: int(reply["epoch"]), default={})
+
+
+def survey(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
+    """Send ``admin.backup`` with ``fields`` to every member.
+
+    Raises:
+        Unsupported: A member runs a version without backups.
+        ClientError: No node reports the topology, or the credentials lack the admin role.
+    """
+    topology = yield Discover()
+    if isinstance(topology, ClientError):
+        raise topology
+    names: Sequence[str] = [node["name"] for node in topology["nodes"] if node["status"] != "gone"]
+    results = yield Parallel([single(Ask(name, "backup", fields or {}, _DEADLINE_MS)) for name in names])
+    outcomes: dict[str, Reply | ClientError] = dict(zip(names, results, strict=True))
+    errors = {name: each for name, each in outcomes.items() if isinstance(each, ClientError)}
+    if outdated := [name for name, error in errors.items() if isinstance(error, Unsupported)]:
+        raise Unsupported(
+            f"the version of kvbus on {', '.join(outdated)} does not support backup and restore; upgrade it, or use "
+            "kvbus dump and kvbus load"
+        )
+    if len(errors) == len(names) and (denied := [each for each in errors.values() if isinstance(each, Unauthorized)]):
+        raise denied[0]
+    replies = {name: each for name, each in outcomes.items() if not isinstance(each, ClientError)}
+    return Survey(topology["partitions"], replies, errors)

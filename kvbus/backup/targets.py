@@ -1,0 +1,98 @@
+"""Prepares the keyspaces that a restore writes to: checks them, creates the missing ones, and raises ``rev_base``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from kvbus.backup.manifest import KeyspaceBackup
+from kvbus.backup.steps import Ask, Procedure, Sleep
+from kvbus.backup.survey import Survey, survey
+from kvbus.core.capabilities import default_capabilities
+from kvbus.errors import BadRequest, ClientError, NoQuorum
+
+REVISION_GAP = 1 << 40
+"""A bound on the number of revisions that a cluster issues after its last backup."""
+_DEADLINE_MS = 15_000
+_POLLS, _POLL_SECONDS = 40, 0.25
+
+
+class Target(NamedTuple):
+    """The keyspace ``name``, which receives the keyspace ``source`` of a backup."""
+
+    name: str
+    source: str
+    backup: KeyspaceBackup
+
+
+def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
+    """Return a ``rev_base`` above every revision that clients may still hold.
+
+    ``highest`` is the highest revision that the backup or the target keyspace knows of. A cluster that was restored
+    from the same backup and then lost has issued revisions that neither of them knows. The result therefore also grows
+    with the time in microseconds, which is faster than a Raft log grows. It stays below 2^53 for JavaScript clients.
+    """
+    return max(now_ms * 1000, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
+
+
+def check_targets(targets: Sequence[Target], found: Survey) -> None:
+    """Check that the cluster can take the keyspaces.
+
+    Raises:
+        BadRequest: A keyspace exists in another mode.
+        NoQuorum: A member that must learn a new ``rev_base`` does not respond.
+    """
+    if not found.replies:
+        raise NoQuorum(f"no member is ready{found.absences()}; try again")
+    for name, source, backup in targets:
+        existing = found.keyspaces.get(name)
+        if existing is not None and existing["mode"] != backup.mode:
+            raise BadRequest(
+                f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
+                f"restore it with --ks {source} --into NAME, or create the cluster with that mode"
+            )
+        if found.errors and _uses_rev_base(backup.mode, found):
+            raise NoQuorum(
+                f"a restore of the CP keyspace {name} needs all members{found.absences()}; start or force-remove them"
+            )
+
+
+def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, now_ms: int) -> Procedure[Survey]:
+    """Create the missing keyspaces and raise ``rev_base``. Return a survey in which all members know the changes.
+
+    A member that still used the old ``rev_base`` could accept an old revision for a restored key. The restore must
+    therefore write nothing until every member has the new one.
+
+    Raises:
+        ClientError: A change was rejected, or a member has not adopted it.
+    """
+    bases: dict[str, int] = {}
+    for name, _, backup in targets:
+        existing = found.keyspaces.get(name)
+        fields: dict[str, object] = {"mode": backup.mode, **backup.settings} if existing is None else {}
+        bases[name] = 0
+        if _uses_rev_base(backup.mode, found):
+            highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])
+            fields["rev_base"] = bases[name] = next_rev_base(highest, taken_at_ms, now_ms)
+        if fields:
+            reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)
+            if isinstance(reply, ClientError):
+                raise reply
+    for _ in range(_POLLS):
+        found = yield from survey()
+        behind = [node for node, reply in found.replies.items() if not _has_bases(reply["keyspaces"], bases)]
+        if any(bases.values()) or not found.replies:
+            behind += found.errors
+        if not behind:
+            return found
+        yield Sleep(_POLL_SECONDS)
+    raise NoQuorum(f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again")
+
+
+def _uses_rev_base(mode: str, found: Survey) -> bool:
+    is_in_use = any(each["mode"] == mode for each in found.keyspaces.values())
+    return (found.capabilities(mode) if is_in_use else default_capabilities(mode)).uses_rev_base
+
+
+def _has_bases(keyspaces: Mapping[str, Mapping[str, int]], bases: Mapping[str, int]) -> bool:
+    return all(name in keyspaces and keyspaces[name]["rev_base"] >= base for name, base in bases.items())

@@ -1,0 +1,1 @@
+"""The commands ``kvbus backup``, ``kvbus backups`` and ``kvbus restore``."""

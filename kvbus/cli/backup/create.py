@@ -1,0 +1,107 @@
+"""``kvbus backup``: back up a running cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from time import time, time_ns
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.backup.listing import LocationArgument, describe, size_text
+from kvbus.cli.connection import Connection, connected
+from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, waiting
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ClientError
+
+if TYPE_CHECKING:
+    from kvbus.backup.manifest import Manifest
+    from kvbus.backup.procedure import BackupOptions
+    from kvbus.cli.backup.repository import Repository
+
+
+def backup(
+    location: LocationArgument,
+    keep: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="Afterwards, delete all but the newest N backups.")
+    ] = None,
+    ks: Annotated[
+        list[str] | None,
+        typer.Option("--ks", metavar="KEYSPACE", help="Back up only this keyspace. Repeat it for several."),
+    ] = None,
+    each_group: Annotated[
+        bool, typer.Option("--each-group", help="Capture each Raft group at its own time, and never pause writes.")
+    ] = False,
+    cl: Annotated[
+        str | None,
+        typer.Option("--cl", metavar="one", help="Accept a single AP replica, which may lack acknowledged writes."),
+    ] = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Back up all keyspaces while the cluster serves requests.
+
+    The backup contains every write that was acknowledged before it began, except degraded writes. All CP keyspaces are
+    captured at a single point in time.
+    """
+    if cl not in (None, "one"):
+        raise typer.BadParameter("--cl accepts only one; omit it for a backup that has all acknowledged writes")
+    import asyncio
+
+    from kvbus.backup.procedure import BackupOptions
+    from kvbus.cli.backup.repository import DamagedBackup, Repository
+
+    options = BackupOptions(run_id=os.urandom(16), keyspaces=ks or (), each_group=each_group, allows_stale=cl == "one")
+    with report_errors(output):
+        repository = Repository(location)
+        # An unreachable store fails here, before the cluster does any work.
+        repository.names()
+        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link, waiting("backup", "partitions") as shown:
+            manifest = asyncio.run(_back_up(link, repository, options, shown))
+        deleted: list[str] = []
+        # A degraded backup must not replace a complete one.
+        if keep is not None and not manifest.degraded:
+            try:
+                deleted = repository.prune(keep, manifest.name, time())
+            except DamagedBackup as error:
+                raise DamagedBackup(
+                    f"backup {manifest.name} is complete, but --keep deleted nothing, because {error}; remove that file"
+                ) from error
+    facts = describe(manifest)
+    if output is Output.JSON:
+        print_json({**facts, "deleted": deleted})
+    else:
+        size, seconds = size_text(facts["bytes"]), time() - manifest.taken_at_ms / 1000
+        names = ", ".join(manifest.keyspaces)
+        say(f"backup {manifest.name}: {facts['keys']:,} keys of {names} ({size}) in {seconds:.1f} s")
+        if deleted:
+            say(f"deleted {', '.join(deleted)}")
+    if manifest.degraded:
+        print_stderr(f"degraded: too few replicas answered, so {', '.join(manifest.degraded)} may lack writes")
+        raise typer.Exit(EXIT_ERROR)
+
+
+async def _back_up(
+    link: Connection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
+) -> Manifest:
+    from kvbus.backup.manifest import Manifest
+    from kvbus.backup.procedure import Backup
+    from kvbus.backup.survey import survey
+    from kvbus.cli.backup.driver import Driver
+
+    cluster, taken_at_ms = str(link.hello["cluster"]), time_ns() // 1_000_000
+    async with Driver(link, repository) as driver:
+        keyspaces = await driver.run(Backup(options, progress).run())
+        manifest = Manifest(
+            cluster=cluster, taken_at_ms=taken_at_ms, is_point_in_time=not options.each_group, keyspaces=keyspaces
+        )
+        repository.write_manifest(manifest)
+        if not manifest.degraded:
+            # The backup is complete even if the nodes cannot update their metric. The alert reports that case.
+            with suppress(ClientError):
+                await driver.run(survey({"taken_at_ms": taken_at_ms}))
+    return manifest

@@ -1,0 +1,67 @@
+"""Performs the steps of backup procedures against a real cluster and a repository."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Self, TypeVar, cast
+
+from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Sleep, Step
+from kvbus.cli.backup.repository import Repository
+from kvbus.cli.connection import Connection, Target
+from kvbus.client import AsyncClient
+from kvbus.errors import ClientError
+
+T = TypeVar("T")
+
+
+class Driver:
+    """Runs procedures, with one direct connection to each member. Use it as an asynchronous context manager."""
+
+    def __init__(self, link: Connection, repository: Repository) -> None:
+        self._link, self._repository = link, repository
+        self._targets: dict[str, Target] = {}
+        self._clients: dict[Target, AsyncClient] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        for client in self._clients.values():
+            await client.close()
+
+    async def run(self, procedure: Procedure[T]) -> T:
+        """Perform all steps of a procedure, and return its result."""
+        result: object = None
+        while True:
+            try:
+                step = procedure.send(result)
+            except StopIteration as end:
+                return cast("T", end.value)
+            result = await self._perform(step)
+
+    async def _perform(self, step: Step) -> object:
+        if isinstance(step, Ask | Discover):
+            try:
+                return await (self._ask(step) if isinstance(step, Ask) else asyncio.to_thread(self._discover))
+            except ClientError as error:
+                return error
+        if isinstance(step, Parallel):
+            return await asyncio.gather(*map(self.run, step.procedures))
+        if isinstance(step, Sleep):
+            await asyncio.sleep(step.seconds)
+            return None
+        return await asyncio.to_thread(self._repository.write_page, step.page)
+
+    def _discover(self) -> Mapping[str, object]:
+        link = self._link
+        link.topology = link.client.topology()
+        self._targets |= {node.name: link.target(node) for node in link.members}
+        return link.topology
+
+    async def _ask(self, ask: Ask) -> Mapping[str, object]:
+        target = self._targets[ask.node]
+        if target not in self._clients:
+            expected = {target.address: target.member}
+            self._clients[target] = AsyncClient(target.address, routing="direct", expected=expected, key=target.key)
+        return await self._clients[target].admin(ask.operation, ask.fields, deadline_ms=ask.deadline_ms)

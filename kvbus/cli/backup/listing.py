@@ -1,0 +1,97 @@
+"""``kvbus backups``: list and verify backups."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvbus.cli.options import OutputOption
+from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, table, waiting
+
+if TYPE_CHECKING:
+    from kvbus.backup.manifest import Manifest
+    from kvbus.cli.backup.repository import Repository
+
+LocationArgument = Annotated[
+    str, typer.Argument(metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX.", show_default=False)
+]
+
+
+def backups(
+    location: LocationArgument,
+    verify: Annotated[bool, typer.Option("--verify", help="Read every object and check its checksum.")] = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """List the backups in a directory or bucket, oldest first.
+
+    The command exits with status 1 if it finds a damaged backup, and with status 3 if there is no backup.
+    """
+    from kvbus.cli.backup.repository import Repository
+
+    with report_errors(output):
+        repository = Repository(location)
+        found = [_inspect(repository, name, verify=verify) for name in repository.names()]
+    if output is Output.JSON:
+        print_json({"backups": found})
+    elif found:
+        table(
+            ("backup", "cluster", "keyspaces", "keys", "size", "state"), list(map(_row, found)), wrapped=("keyspaces",)
+        )
+    for each in found:
+        for problem in each["problems"]:
+            print_stderr(f"{each['name']}: {problem}")
+    if not found:
+        print_stderr(f"there is no complete backup in {location}; take one with kvbus backup")
+        raise typer.Exit(EXIT_NOT_FOUND)
+    if any(each["problems"] for each in found):
+        raise typer.Exit(EXIT_ERROR)
+
+
+def describe(manifest: Manifest) -> dict[str, Any]:
+    """Return the facts about a backup that the JSON output contains."""
+    return {
+        "name": manifest.name,
+        "cluster": manifest.cluster,
+        "taken_at_ms": manifest.taken_at_ms,
+        "keyspaces": {name: {"mode": each.mode, "keys": each.keys} for name, each in manifest.keyspaces.items()},
+        "keys": sum(each.keys for each in manifest.objects),
+        "bytes": sum(each.size_bytes for each in manifest.objects),
+        "point_in_time": manifest.is_point_in_time,
+        "degraded": bool(manifest.degraded),
+    }
+
+
+def size_text(size_bytes: int) -> str:
+    """Return a size for display."""
+    from rich.filesize import decimal
+
+    return decimal(size_bytes)
+
+
+def _inspect(repository: Repository, name: str, *, verify: bool) -> dict[str, Any]:
+    from kvbus.cli.backup.repository import DamagedBackup
+
+    try:
+        manifest = repository.read_manifest(name)
+    except DamagedBackup as error:
+        return {"name": name, "verified": False, "problems": [str(error)]}
+    problems: list[str] = []
+    objects = manifest.objects if verify else []
+    with waiting(f"verifying {name}", "objects") as progress:
+        for number, stored in enumerate(objects):
+            progress(number, len(objects))
+            try:
+                repository.read_page(stored)
+            except DamagedBackup as error:
+                problems.append(str(error))
+    return {**describe(manifest), "verified": verify and not problems, "problems": problems}
+
+
+def _row(facts: dict[str, Any]) -> list[str]:
+    if "keys" not in facts:
+        return [facts["name"], "", "", "", "", "damaged"]
+    state = "verified" if facts["verified"] else "complete"
+    state = "damaged" if facts["problems"] else "degraded" if facts["degraded"] else state
+    names = ", ".join(facts["keyspaces"])
+    return [facts["name"], facts["cluster"], names, f"{facts['keys']:,}", size_text(facts["bytes"]), state]

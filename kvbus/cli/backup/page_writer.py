@@ -1,0 +1,124 @@
+"""Writes the pages of a backup to a keyspace as new versions, and retries the writes that fail."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from time import time_ns
+from typing import NamedTuple, TypeVar
+
+from kvbus.client import AsyncClient, GetReply, PutReply
+from kvbus.core.backup.page import Page
+from kvbus.errors import BadRequest, ClientError, Conflict, NoQuorum, TooLarge, Unauthorized, Unsupported
+
+MARKER_KEY = b"\0kvbus-restore"
+"""The key that exists in a keyspace while a restore into it is unfinished."""
+_PAUSES_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
+_PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
+
+Reply = TypeVar("Reply", GetReply, PutReply)
+
+
+class _Row(NamedTuple):
+    key: bytes
+    value: bytes
+    expiry_ms: int
+
+
+@dataclass(slots=True)
+class Counts:
+    """The number of keys that were written, that had expired, and that ``--if-absent`` left unchanged."""
+
+    restored: int = 0
+    expired: int = 0
+    present: int = 0
+
+
+class PageWriter:
+    """Writes the keys that start with ``prefix`` to ``keyspace``. With ``if_absent``, existing keys stay unchanged."""
+
+    def __init__(self, client: AsyncClient, keyspace: str, prefix: bytes, *, if_absent: bool) -> None:
+        self._client, self._keyspace, self._prefix, self._if_absent = client, keyspace, prefix, if_absent
+        self.counts = Counts()
+
+    async def write(self, page: Page) -> None:
+        """Write one page.
+
+        Raises:
+            ClientError: A write failed permanently, or still failed after all retries.
+        """
+        now_ms = time_ns() // 1_000_000
+        rows = map(_Row, page.keys, page.values, page.expiries_ms)
+        selected = [row for row in rows if row.key.startswith(self._prefix) and row.key != MARKER_KEY]
+        first: dict[bytes, _Row] = {}
+        siblings: list[_Row] = []
+        for row in selected:
+            if not 0 < row.expiry_ms <= now_ms and first.setdefault(row.key, row) is not row:
+                siblings.append(row)
+        self.counts.expired += len({row.key for row in selected}) - len(first)
+        if self._if_absent:
+            await self._write_absent(list(first.values()), siblings)
+            return
+        await with_retries([partial(self._put, row, None) for row in first.values()])
+        # A put with an empty context replaces nothing. If a retry stores a sibling twice, reads return it once.
+        await with_retries([partial(self._put, row, b"") for row in siblings])
+        self.counts.restored += len(first)
+
+    async def _write_absent(self, rows: Sequence[_Row], siblings: Sequence[_Row]) -> None:
+        """Write the keys that a read does not find, with the read's context or revision as the condition."""
+        found = await with_retries([partial(self._client.get, row.key, keyspace=self._keyspace) for row in rows])
+        absent = {row.key: reply for row, reply in zip(rows, found, strict=True) if reply and not reply.values}
+        writes = [partial(self._create, row, absent[row.key]) for row in (*rows, *siblings) if row.key in absent]
+        conflicts = (await with_retries(writes)).count(None)
+        self.counts.restored += len(absent) - conflicts
+        self.counts.present += len(rows) - len(absent) + conflicts
+
+    def _create(self, row: _Row, read: GetReply) -> Awaitable[PutReply]:
+        if read.rev is None:
+            return self._put(row, read.ctx or b"")
+        return self._client.cas(row.key, row.value, rev=0, keyspace=self._keyspace, ttl_ms=_ttl_ms(row))
+
+    def _put(self, row: _Row, ctx: bytes | None) -> Awaitable[PutReply]:
+        if row.expiry_ms:
+            return self._client.put(row.key, row.value, ctx=ctx, keyspace=self._keyspace, ttl_ms=_ttl_ms(row))
+        return self._client.put(row.key, row.value, ctx=ctx, keyspace=self._keyspace)
+
+
+async def with_retries(operations: Sequence[Callable[[], Awaitable[Reply]]]) -> list[Reply | None]:
+    """Run idempotent operations together, and return their replies. The reply to a ``cas`` with a conflict is None.
+
+    A degraded reply counts as a failure, because a restore must reach the keyspace's quorum.
+
+    Raises:
+        ClientError: An operation failed permanently, or still failed after all retries.
+    """
+    replies: list[Reply | None] = [None] * len(operations)
+    remaining: Iterable[int] = range(len(operations))
+    pauses = iter(_PAUSES_SECONDS)
+    while True:
+        failed: dict[int, ClientError] = {}
+        for index, started in [(index, operations[index]()) for index in remaining]:
+            try:
+                reply = replies[index] = await started
+            except Conflict:
+                continue
+            except ClientError as error:
+                failed[index] = error
+                continue
+            if reply.degraded:
+                failed[index] = NoQuorum("too few replicas are reachable; start the members that are down")
+        if not failed:
+            return replies
+        permanent = next((error for error in failed.values() if isinstance(error, _PERMANENT)), None)
+        seconds = next(pauses, None)
+        if permanent is not None or seconds is None:
+            raise permanent or next(iter(failed.values()))
+        await asyncio.sleep(seconds)
+        remaining = failed
+
+
+def _ttl_ms(row: _Row) -> int | None:
+    """Return the TTL that ends at the row's expiry time. It is computed again for each attempt."""
+    return max(1, row.expiry_ms - time_ns() // 1_000_000) if row.expiry_ms else None

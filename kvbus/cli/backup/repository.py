@@ -1,0 +1,100 @@
+"""The backups in one store: their manifests and their compressed objects. Source: FORMAT.md of kvbus.backup."""
+
+from __future__ import annotations
+
+import os
+import re
+from hashlib import sha256
+
+from kvbus.backup.manifest import Manifest, StoredPage
+from kvbus.cli.backup.stores import PARTIAL_SUFFIX, open_store
+from kvbus.core.backup.page import Page
+from kvbus.errors import KvbusError
+
+_MANIFESTS, _OBJECTS = "manifests", "objects"
+_MANIFEST_FILE = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z\.manifest")
+_OBJECT_FILE = re.compile(r"[0-9a-f]{64}")
+_SUFFIX = ".manifest"
+_GRACE_SECONDS = 24 * 3600
+"""The age below which an unreferenced object is kept, because a backup that is still running may have written it."""
+
+
+class DamagedBackup(KvbusError):
+    """A manifest or an object is missing or corrupt."""
+
+
+class Repository:
+    """The backups at ``location``, which is a directory or an ``s3://`` URL."""
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self._store = open_store(location, os.environ)
+
+    def names(self) -> list[str]:
+        """Return the names of the backups, oldest first."""
+        files = (name for name, _ in self._store.files(_MANIFESTS))
+        return sorted(name.removesuffix(_SUFFIX) for name in files if _MANIFEST_FILE.fullmatch(name))
+
+    def write_manifest(self, manifest: Manifest) -> None:
+        """Store a manifest, which completes its backup."""
+        self._store.write(_MANIFESTS, manifest.name + _SUFFIX, manifest.encode())
+
+    def read_manifest(self, name: str) -> Manifest:
+        """Return the manifest of a backup.
+
+        Raises:
+            DamagedBackup: The manifest is corrupt.
+        """
+        try:
+            return Manifest.decode(self._store.read(_MANIFESTS, name + _SUFFIX))
+        except ValueError as error:
+            raise DamagedBackup(f"{_MANIFESTS}/{name}{_SUFFIX} cannot be read: {error}") from error
+
+    def write_page(self, page: bytes) -> tuple[str, int]:
+        """Store an encoded page, and return the object's name and size.
+
+        An object that already exists is written again, so that a new backup never inherits a damaged object.
+        """
+        from zstandard import compress
+
+        data = compress(page)
+        name = sha256(data).hexdigest()
+        self._store.write(_OBJECTS, name, data)
+        return name, len(data)
+
+    def read_page(self, stored: StoredPage) -> Page:
+        """Return the page in an object.
+
+        Raises:
+            DamagedBackup: The object is missing or corrupt.
+        """
+        from zstandard import ZstdError, decompress
+
+        try:
+            data = self._store.read(_OBJECTS, stored.name)
+        except FileNotFoundError as error:
+            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is missing") from error
+        if sha256(data).hexdigest() != stored.name:
+            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is corrupt: its checksum does not match")
+        try:
+            return Page.decode(decompress(data))
+        except (ZstdError, ValueError) as error:
+            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is not a page: {error}") from error
+
+    def prune(self, keep: int, newest: str, now: float) -> list[str]:
+        """Delete all but ``keep`` backups, and return the deleted names. The backup ``newest`` always stays.
+
+        Raises:
+            DamagedBackup: The manifest of a backup that would stay is corrupt. Nothing was deleted.
+        """
+        others = [name for name in self.names() if name != newest]
+        deleted = others[: max(0, len(others) - keep + 1)]
+        kept = (newest, *others[len(deleted) :])
+        referenced = {stored.name for name in kept for stored in self.read_manifest(name).objects}
+        for name in deleted:
+            self._store.delete(_MANIFESTS, name + _SUFFIX)
+        for name, changed_at in self._store.files(_OBJECTS):
+            is_ours = _OBJECT_FILE.fullmatch(name) or name.endswith(PARTIAL_SUFFIX)
+            if is_ours and name not in referenced and changed_at < now - _GRACE_SECONDS:
+                self._store.delete(_OBJECTS, name)
+        return deleted

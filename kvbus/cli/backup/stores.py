@@ -1,0 +1,110 @@
+"""The places that hold backups: a local directory or an S3 bucket."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from tempfile import mkstemp
+from typing import Protocol
+
+from kvbus.errors import ConfigError
+
+PARTIAL_SUFFIX = ".partial"
+"""The suffix of a file that is being written, or that an interrupted backup has left behind."""
+
+
+class FileStore(Protocol):
+    """A flat store of files in named folders. Several threads may use it at once."""
+
+    def write(self, folder: str, name: str, data: bytes) -> None:
+        """Create or replace a file atomically and durably."""
+        ...
+
+    def read(self, folder: str, name: str) -> bytes:
+        """Return a file's content.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
+        ...
+
+    def files(self, folder: str) -> Iterator[tuple[str, float]]:
+        """Yield the name of each file in a folder and the Unix time of its last change."""
+        ...
+
+    def delete(self, folder: str, name: str) -> None:
+        """Delete a file if it exists."""
+        ...
+
+
+class DirectoryStore:
+    """A :class:`FileStore` in a local directory. Only the owner can read its files."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def write(self, folder: str, name: str, data: bytes) -> None:
+        directory = self._root / folder
+        _make_directory(directory)
+        descriptor, partial = mkstemp(PARTIAL_SUFFIX, ".", directory)
+        try:
+            with open(descriptor, "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(descriptor)
+            os.replace(partial, directory / name)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(directory / name)) from error
+        finally:
+            Path(partial).unlink(missing_ok=True)
+        _sync_directory(directory)
+
+    def read(self, folder: str, name: str) -> bytes:
+        return (self._root / folder / name).read_bytes()
+
+    def files(self, folder: str) -> Iterator[tuple[str, float]]:
+        if not (self._root / folder).is_dir():
+            return
+        with os.scandir(self._root / folder) as entries:
+            for entry in entries:
+                try:
+                    yield entry.name, entry.stat().st_mtime
+                except FileNotFoundError:
+                    # Another backup has renamed its partial file in the meantime.
+                    continue
+
+    def delete(self, folder: str, name: str) -> None:
+        (self._root / folder / name).unlink(missing_ok=True)
+
+
+def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
+    """Return the store at ``location``, which is a path or an ``s3://`` URL.
+
+    Raises:
+        ConfigError: The location is invalid, or a setting or the package for S3 is missing.
+    """
+    if location and "://" not in location:
+        return DirectoryStore(Path(location))
+    if not location.startswith("s3://"):
+        raise ConfigError(f"{location!r} is not a place for backups; name a directory or s3://BUCKET/PREFIX")
+    try:
+        from kvbus.cli.backup.bucket_store import BucketStore
+    except ImportError as error:
+        raise ConfigError("s3:// needs the package obstore; install kvbus with the extra s3: kvbus[s3]") from error
+    return BucketStore(location, environment)
+
+
+def _make_directory(directory: Path) -> None:
+    if not directory.is_dir():
+        _make_directory(directory.parent)
+        directory.mkdir(exist_ok=True)
+        _sync_directory(directory.parent)
+
+
+def _sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

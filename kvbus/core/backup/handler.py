@@ -1,0 +1,216 @@
+"""Serves the requests of ``kvbus backup``. Source: PROTOCOL.md, "Backups"."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import cast
+
+from kvbus.core.backup.pins import PageReader, Pin
+from kvbus.core.capabilities import Capabilities
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
+from kvbus.core.operations import in_scope
+from kvbus.core.request import Call, NodeRequest
+from kvbus.core.tick import Effects, Tick
+from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, UnknownKeyspace, Unsupported
+from kvbus.ports.export import Exporter, PinRequest, Prepared
+from kvbus.ports.mode import Mode, ModeContext
+
+BACKUP_OPERATIONS = frozenset(in_scope("backup"))
+PIN_SECONDS = 60.0
+"""The time after its last use at which a pin expires. A pin keeps replaced tables on disk."""
+_MAX_PINS = 16
+_MAX_PIN_ID_BYTES = 32
+_PENDING_SECONDS = 1.0
+"""The time after which ``admin.pin`` is answered although the preparation has not finished."""
+_SLICE_SECONDS = 0.002
+"""The interval between slices of records, which limits exports to about a quarter of the event loop's time."""
+
+Fields = Mapping[str, object]
+
+
+class Exports:
+    """The pins of one node. The node calls :meth:`step` only while ``pins`` is not empty."""
+
+    def __init__(
+        self, context: ModeContext, modes: Mapping[str, Mode], capabilities: Mapping[str, Capabilities]
+    ) -> None:
+        self._context, self._modes, self._capabilities = context, modes, capabilities
+        self.pins: dict[bytes, Pin] = {}
+        self._next_slice_at = 0.0
+
+    def handle(self, request: NodeRequest, now: float, out: Effects) -> None:
+        """Start one of ``BACKUP_OPERATIONS``.
+
+        Raises:
+            ClientError: The request is invalid or cannot be served.
+        """
+        call, fields = request.call, request.fields
+        if call.op == "admin.pin":
+            self._pin(call, fields, now, out)
+        elif call.op == "admin.export":
+            self._export(call, fields, now, out)
+        elif call.op == "admin.unpin":
+            self._release(_pin_id(fields), out)
+            out.reply(call)
+        elif call.op == "admin.pause":
+            number, terms = self._exporter(self._keyspace(fields)).pause(now)
+            _reply(call, {"pause": number, "terms": [[*each] for each in terms.items()]}, out)
+        else:
+            metrics = self._context.metrics
+            metrics.last_backup_ms = max(metrics.last_backup_ms, _number(fields, "taken_at_ms") or 0)
+            _reply(call, self._offer(), out)
+
+    def step(self, tick: Tick, out: Effects) -> None:
+        """Answer the requests that wait for a pin, read one slice of records, and release expired pins."""
+        for pin_id, pin in list(self.pins.items()):
+            if pin.waiting is not None and (pin.prepared is not None or tick.now >= pin.waiting[1]):
+                _answer_waiting(pin, out)
+            if pin.exporting is not None and tick.now >= self._next_slice_at:
+                self._read_slice(pin, pin.exporting, tick, out)
+                # The other pins go first in the next step.
+                self.pins[pin_id] = self.pins.pop(pin_id)
+            if tick.now >= pin.used_at + PIN_SECONDS:
+                self._release(pin_id, out)
+            elif pin.exporting is not None:
+                out.wake(self._next_slice_at)
+            else:
+                out.wake(pin.used_at + PIN_SECONDS if pin.waiting is None else pin.waiting[1])
+
+    def _offer(self) -> dict[str, object]:
+        """Return this node's keyspaces, and the partitions that it can export in each mode."""
+        exporting = [name for name in self._modes if self._capabilities[name].supports_backup]
+        return {
+            "epoch": self._context.topology.epoch,
+            "keyspaces": {name: self._describe(keyspace) for name, keyspace in self._context.keyspaces.items()},
+            "modes": {name: self._capabilities[name].as_map() for name in self._modes},
+            "exportable": {name: list(self._modes[name].exporter().exportable()) for name in exporting},
+        }
+
+    def _describe(self, keyspace: Keyspace) -> dict[str, object]:
+        settings = {name: getattr(keyspace, name) for name in self._capabilities[keyspace.mode].settings}
+        return {
+            "mode": keyspace.mode,
+            "settings": settings,
+            "generation": keyspace.generation,
+            "rev_base": keyspace.rev_base,
+        }
+
+    def _pin(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
+        pin_id, keyspace = _pin_id(fields), self._keyspace(fields)
+        pin = self.pins.get(pin_id)
+        if pin is None:
+            request = PinRequest(
+                keyspace, self._partitions(fields), _number(fields, "pause"), fields.get("stale") is True
+            )
+            if len(self.pins) >= _MAX_PINS:
+                raise Overloaded(f"this node already has {_MAX_PINS} pins; wait for the other backups to finish")
+            pin = self.pins[pin_id] = Pin(exporter=self._exporter(keyspace), used_at=now)
+            pin.exporter.prepare(request, partial(self._take_snapshot, pin_id, pin, keyspace), now, out)
+        _answer_waiting(pin, out)
+        pin.used_at, pin.waiting = now, (call, now + _PENDING_SECONDS)
+
+    def _take_snapshot(self, pin_id: bytes, pin: Pin, keyspace: Keyspace, prepared: Prepared) -> None:
+        pin.prepared = prepared
+        if self.pins.get(pin_id) is not pin or not prepared.partitions:
+            return
+        pin.snapshot = self._context.engine.snapshot()
+        pin.keyspaces = {keyspace.name: keyspace}
+        if self._capabilities[keyspace.mode].uses_raft_groups:
+            pin.keyspaces = {name: each for name, each in self._context.keyspaces.items() if each.mode == keyspace.mode}
+
+    def _export(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
+        pin = self.pins.get(_pin_id(fields))
+        if pin is None or pin.prepared is None or pin.snapshot is None:
+            raise BadRequest("the pin does not exist, because it has expired or the node has restarted; pin again")
+        name, partition = fields.get("ks", DEFAULT_KEYSPACE), _number(fields, "partition")
+        keyspace, after = pin.keyspaces.get(str(name)), fields.get("after", b"")
+        if keyspace is None or partition is None or partition not in pin.prepared.partitions:
+            raise BadRequest("ks and partition must name a partition of the pin")
+        if fields.get("generation", keyspace.generation) != keyspace.generation:
+            raise keyspace_dropped(keyspace.name)
+        if type(after) is not bytes:
+            raise BadRequest("after must be the bytes of an earlier reply")
+        if pin.exporting is not None:
+            out.fail(pin.exporting, BadRequest("a later request reads this pin; export one page at a time"))
+            pin.exporting = None
+        if pin.reader is None or pin.reader.position != (name, partition, after):
+            pin.reader = None
+            try:
+                pin.reader = PageReader(pin.snapshot, keyspace, partition, after)
+            except CorruptionError as error:
+                raise Corrupt(str(error)) from error
+        pin.used_at, pin.exporting = now, call
+
+    def _read_slice(self, pin: Pin, call: Call, tick: Tick, out: Effects) -> None:
+        reader = cast("PageReader", pin.reader)
+        try:
+            if reader.read_slice(pin.exporter, tick.wall_ms):
+                self._next_slice_at = tick.now + _SLICE_SECONDS
+        except CorruptionError as error:
+            self._context.metrics.damaged_reads_total += 1
+            pin.reader = pin.exporting = None
+            out.fail(call, Corrupt(str(error)))
+            return
+        if reader.is_page_complete:
+            pin.exporting = None
+            _reply(call, reader.take_page(), out)
+
+    def _release(self, pin_id: bytes, out: Effects) -> None:
+        pin = self.pins.pop(pin_id, None)
+        if pin is None:
+            return
+        for call in (pin.exporting, pin.waiting[0] if pin.waiting else None):
+            if call is not None:
+                out.fail(call, BadRequest("the pin was released; pin again"))
+        pin.reader = None
+        if pin.snapshot is not None:
+            pin.snapshot.close()
+
+    def _keyspace(self, fields: Fields) -> Keyspace:
+        name, keyspaces = str(fields.get("ks", DEFAULT_KEYSPACE)), self._context.keyspaces
+        if name not in keyspaces:
+            raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(keyspaces)}")
+        return keyspaces[name]
+
+    def _exporter(self, keyspace: Keyspace) -> Exporter:
+        if not self._capabilities[keyspace.mode].supports_backup:
+            raise Unsupported(f"mode {keyspace.mode} does not support backups; export the keyspace with kvbus dump")
+        return self._modes[keyspace.mode].exporter()
+
+    def _partitions(self, fields: Fields) -> list[int]:
+        given, count = fields.get("partitions"), self._context.topology.partitions
+        items = cast("list[object]", given) if type(given) is list else []
+        if not items or not all(type(each) is int and 0 <= each < count for each in items):
+            raise BadRequest(f"partitions must be an array of integers from 0 to {count - 1}")
+        return list(dict.fromkeys(cast("list[int]", items)))
+
+
+def _answer_waiting(pin: Pin, out: Effects) -> None:
+    if pin.waiting is None:
+        return
+    (call, _), pin.waiting = pin.waiting, None
+    if pin.prepared is None:
+        _reply(call, {"pending": True}, out)
+    else:
+        partitions, stale, reason = pin.prepared
+        _reply(call, {"partitions": list(partitions), "stale": list(stale), "reason": reason}, out)
+
+
+def _reply(call: Call, fields: dict[str, object], out: Effects) -> None:
+    call.fields = fields
+    out.reply(call)
+
+
+def _pin_id(fields: Fields) -> bytes:
+    found = fields.get("pin")
+    if type(found) is not bytes or not 1 <= len(found) <= _MAX_PIN_ID_BYTES:
+        raise BadRequest(f"pin must be 1 to {_MAX_PIN_ID_BYTES} bytes")
+    return found
+
+
+def _number(fields: Fields, name: str) -> int | None:
+    found = fields.get(name)
+    if found is not None and (type(found) is not int or found < 0):
+        raise BadRequest(f"{name} must be an unsigned integer")
+    return found

@@ -1,0 +1,96 @@
+"""A pin, which is an engine snapshot that a backup reads page by page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from kvbus.core.backup.page import Page
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.request import Call
+from kvbus.ports.engine import Snapshot
+from kvbus.ports.export import Exporter, Prepared
+
+PAGE_RECORDS = 2048
+_PAGE_BYTES = 1 << 20
+SLICE_RECORDS = 128
+"""The number of records that are read in one step of the node, which takes about half a millisecond."""
+_SLICE_BYTES = 1 << 18
+
+
+class PageReader:
+    """Reads one partition of a snapshot in slices.
+
+    Attributes:
+        position: The keyspace, the partition and the user key after which the current page begins.
+        is_exhausted: Whether the partition has no more records.
+    """
+
+    def __init__(self, snapshot: Snapshot, keyspace: Keyspace, partition: int, after: bytes) -> None:
+        head = keyspace.engine_head(partition)
+        # The range ends before a mode's internal records, such as the receipts of increments.
+        self._records: Iterator[tuple[bytes, bytes]] = snapshot.scan(head + after + b"\0", head + AFTER_KEYS)
+        self._keyspace = keyspace
+        self.position = keyspace.name, partition, after
+        self.is_exhausted = False
+        self._page, self._last_key = Page(), after
+        self._count = self._size = 0
+
+    @property
+    def is_page_complete(self) -> bool:
+        """Whether the current page is ready to be sent. Deleted and expired records count towards its limits."""
+        return self.is_exhausted or self._count >= PAGE_RECORDS or self._size >= _PAGE_BYTES
+
+    def read_slice(self, exporter: Exporter, wall_ms: int) -> bool:
+        """Add a slice of records to the current page, and return whether the slice had any.
+
+        Raises:
+            CorruptionError: A block of the snapshot is corrupt.
+        """
+        pairs: list[tuple[bytes, bytes]] = []
+        size = 0
+        for pair in self._records:
+            pairs.append(pair)
+            size += len(pair[0]) + len(pair[1])
+            if len(pairs) == SLICE_RECORDS or size >= _SLICE_BYTES:
+                break
+        else:
+            self.is_exhausted = True
+        if pairs:
+            exporter.add_rows(self._page, self._keyspace, pairs, wall_ms)
+            self._last_key = pairs[-1][0][ENGINE_HEAD_BYTES:]
+            self._count += len(pairs)
+            self._size += size
+        return bool(pairs)
+
+    def take_page(self) -> dict[str, object]:
+        """Return the current page as the fields of a reply, and begin the next page."""
+        page, self._page = self._page, Page()
+        self._count = self._size = 0
+        self.position = (*self.position[:2], self._last_key)
+        return {
+            "page": page.encode(),
+            "keys": len(set(page.keys)),
+            "max_rev": max(page.revisions, default=0),
+            "after": None if self.is_exhausted else self._last_key,
+        }
+
+
+@dataclass(kw_only=True, slots=True)
+class Pin:
+    """One pin. ``prepared`` is None until the mode has brought its replicas up to date.
+
+    Attributes:
+        keyspaces: The keyspaces that the snapshot serves, with their settings at the time of the snapshot.
+        waiting: The ``admin.pin`` request that waits for the preparation, and the time at which it is answered anyway.
+        exporting: The ``admin.export`` request whose page ``reader`` is reading.
+    """
+
+    exporter: Exporter
+    used_at: float
+    prepared: Prepared | None = None
+    snapshot: Snapshot | None = None
+    keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
+    waiting: tuple[Call, float] | None = None
+    reader: PageReader | None = None
+    exporting: Call | None = None

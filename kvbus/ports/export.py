@@ -1,0 +1,88 @@
+"""The interface through which a node exports a mode's data for backups. Source: PROTOCOL.md, "Backups".
+
+A *pin* is a snapshot of the storage engine that the node keeps open while a backup reads it. The node owns the pins.
+The mode decides when its replicas are complete enough to be pinned, and it decodes its own records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from kvbus.core.backup.page import Page
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.tick import Effects
+
+
+class PinRequest(NamedTuple):
+    """A request to prepare replicas for a snapshot.
+
+    Attributes:
+        keyspace: The keyspace. In a mode with Raft groups, the snapshot serves all keyspaces of the mode.
+        partitions: The partitions that the backup wants from this node.
+        pause: The number of a pause that must still be in force when the snapshot is taken, or None.
+        allows_stale: Whether a replica may be pinned although it might lack acknowledged writes.
+    """
+
+    keyspace: Keyspace
+    partitions: Sequence[int]
+    pause: int | None
+    allows_stale: bool
+
+
+class Prepared(NamedTuple):
+    """The outcome of a :class:`PinRequest`.
+
+    Attributes:
+        partitions: The partitions that a snapshot may serve.
+        stale: Those of ``partitions`` that might lack acknowledged writes.
+        reason: Why the other requested partitions cannot be served.
+    """
+
+    partitions: Sequence[int]
+    stale: Sequence[int] = ()
+    reason: str = ""
+
+
+class Exporter(Protocol):
+    """The part of a mode that supports backups."""
+
+    def exportable(self) -> Sequence[int]:
+        """Return the partitions that this node can currently offer to a backup."""
+        ...
+
+    def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
+        """Stop proposing writes briefly. Only a mode with Raft groups implements this method.
+
+        Args:
+            now: The monotonic time in seconds.
+
+        Returns:
+            The number of the pause, and the term of each partition that this node leads.
+
+        Raises:
+            ClientError: Another pause is in force, or the mode has no Raft groups.
+        """
+        ...
+
+    def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
+        """Bring replicas up to date for a snapshot.
+
+        Args:
+            request: The replicas and the guarantee that the backup needs.
+            done: A callback that the mode calls exactly once. The node takes the snapshot during the call.
+            now: The monotonic time in seconds.
+            out: The collector for the effects of this step.
+        """
+        ...
+
+    def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
+        """Add the live values of stored records to a page.
+
+        Args:
+            page: The page to extend.
+            keyspace: The keyspace of the records.
+            pairs: Engine keys and their records, in key order.
+            wall_ms: The time at which expiry is evaluated, in Unix milliseconds.
+        """
+        ...

@@ -1,0 +1,113 @@
+"""Performs the steps of backup procedures in a simulated cluster, and keeps the stored pages in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any, cast
+
+from kvbus.backup.manifest import KeyspaceBackup
+from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Sleep, Step
+from kvbus.core.backup.page import Page
+from kvbus.errors import ClientError, RequestTimeout, error_from_map
+from kvbus.sim.plain_client import Fields, PlainClient
+from kvbus.sim.world import World
+
+Then = Callable[[Any], object]
+_MAX_DELAY_SECONDS = 0.01
+_TOPOLOGY_SECONDS, _CONNECT_SECONDS = 1.0, 0.1
+
+
+class SimulatedDriver:
+    """Runs procedures in virtual time. Random delays make the nodes receive their requests at different times.
+
+    Attributes:
+        on_ask: A callback that receives each request at the moment when it is sent.
+    """
+
+    def __init__(self, world: World, rng: Random) -> None:
+        self._world, self._rng = world, rng
+        self._clients: dict[str, PlainClient] = {}
+        self._pages: list[bytes] = []
+        self.on_ask: Callable[[Ask], object] = lambda ask: None
+
+    def run(self, procedure: Procedure[Any], then: Then, result: object = None) -> None:
+        """Continue a procedure with ``result``. ``then`` receives its result, or the ``ClientError`` that it raises."""
+        try:
+            step = procedure.send(result)
+        except StopIteration as end:
+            then(end.value)
+        except ClientError as error:
+            then(error)
+        else:
+            self._perform(step, partial(self.run, procedure, then))
+
+    def pages(self, keyspace: KeyspaceBackup) -> list[Page]:
+        """Return the pages of a keyspace in a backup."""
+        return [Page.decode(self._pages[int(stored.name)]) for stored in keyspace.objects]
+
+    def _perform(self, step: Step, then: Then) -> None:
+        timeline = self._world.timeline
+        if isinstance(step, Ask):
+            timeline.at(timeline.now + self._rng.uniform(0, _MAX_DELAY_SECONDS), partial(self._ask, step, then))
+        elif isinstance(step, Discover):
+            members = self._world.members()
+            self._discover(self._rng.sample(members, len(members)), then)
+        elif isinstance(step, Parallel):
+            self._run_all(step, then)
+        elif isinstance(step, Sleep):
+            timeline.at(timeline.now + step.seconds, partial(then, None))
+        else:
+            self._pages.append(step.page)
+            then((str(len(self._pages) - 1), len(step.page)))
+
+    def _run_all(self, step: Parallel, then: Then) -> None:
+        results: dict[int, object] = {}
+
+        def finished(index: int, result: object) -> None:
+            results[index] = result
+            if len(results) == len(step.procedures):
+                then([results[each] for each in sorted(results)])
+
+        if not step.procedures:
+            then([])
+        for index, procedure in enumerate(step.procedures):
+            self.run(procedure, partial(finished, index))
+
+    def _ask(self, ask: Ask, then: Then) -> None:
+        self.on_ask(ask)
+        fields = {"op": f"admin.{ask.operation}", "deadline_ms": ask.deadline_ms, **ask.fields}
+        self._send(ask.node, fields, ask.deadline_ms / 1000, then)
+
+    def _discover(self, nodes: list[str], then: Then) -> None:
+        def answered(reply: object) -> None:
+            if isinstance(reply, ClientError) and len(nodes) > 1:
+                self._discover(nodes[1:], then)
+            else:
+                then(reply)
+
+        self._send(nodes[0], {"op": "topology"}, _TOPOLOGY_SECONDS, answered)
+
+    def _send(self, node: str, fields: Fields, seconds: float, then: Then) -> None:
+        """Send a request. Like a real client, wait for a connection until the request times out."""
+        world = self._world
+
+        def answered(reply: Fields | None) -> None:
+            if reply is None:
+                then(RequestTimeout(f"{node} did not answer"))
+            elif reply["ok"]:
+                then(reply)
+            elif (error := cast("Fields", reply["error"]))["code"] == "unreachable" and seconds > _CONNECT_SECONDS:
+                again = partial(self._send, node, fields, seconds - _CONNECT_SECONDS, then)
+                world.timeline.at(world.timeline.now + _CONNECT_SECONDS, again)
+            else:
+                then(error_from_map(error))
+
+        if node not in world.processes:
+            answered(None)
+            return
+        # A node that has joined again under its old name has a new index.
+        if node not in self._clients or self._clients[node].node != world.processes[node].index:
+            self._clients[node] = world.open_plain_client(node)
+        self._clients[node].ask(fields, answered, patience=seconds)

@@ -1,0 +1,133 @@
+"""Backups as an action of the simulated operator, and the workload and the checker that belong to them.
+
+One client writes a *chain* of keys across all keyspaces. Each write begins after the previous one has ended. A backup
+must contain every write that was acknowledged before it began. If it contains a CP write, it must also contain every
+acknowledged CP write that is earlier in the chain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from math import inf
+from random import Random
+from typing import NamedTuple
+
+from kvbus.backup.manifest import KeyspaceBackup
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.steps import Ask
+from kvbus.errors import ClientError
+from kvbus.sim.plain_client import Fields
+from kvbus.sim.world import World
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus.torture.swarm.session import Session
+
+CHECKER = "backups"
+_PREFIX = b"chain/"
+_POLL_SECONDS, _SLOW_SECONDS = 0.01, 0.2
+_BURST_SECONDS = 0.05
+"""The time after a request for a pause for which the chain is written at full speed."""
+
+
+class ChainWrite(NamedTuple):
+    """One write of the chain. ``acknowledged_at`` is infinite if the write failed or its outcome is unknown."""
+
+    keyspace: str
+    is_cp: bool
+    begun_at: float
+    acknowledged_at: float
+
+
+class TakenBackup(NamedTuple):
+    """The start time of a backup that succeeded, and the positions in the chain of the writes that it contains."""
+
+    begun_at: float
+    positions: frozenset[int]
+
+
+def backup_flaw(chain: Sequence[ChainWrite], backup: TakenBackup, ap_writes_after: float = -inf) -> str:
+    """Return how a backup breaks its guarantees, or an empty string.
+
+    An AP write that began before ``ap_writes_after`` is exempt, because faults may have destroyed it.
+    """
+    last_cp = max((position for position in backup.positions if chain[position].is_cp), default=-1)
+    for position, write in enumerate(chain):
+        if position in backup.positions or write.acknowledged_at == inf:
+            continue
+        lacks = f"the backup of {backup.begun_at:.3f} s lacks write {position} to {write.keyspace}"
+        if write.acknowledged_at < backup.begun_at and (write.is_cp or write.begun_at > ap_writes_after):
+            return f"{lacks}, which was acknowledged at {write.acknowledged_at:.3f} s"
+        if write.is_cp and position < last_cp:
+            return f"{lacks}, but has the later CP write {last_cp}"
+    return ""
+
+
+class Backups:
+    """Takes backups while the chain is written. ``sessions`` returns a session for each keyspace.
+
+    Attributes:
+        running: The number of backups in progress.
+        last_error: The reason why the latest backup failed, or None if it succeeded.
+    """
+
+    def __init__(self, world: World, rng: Random, sessions: Callable[[], Sequence[Session]]) -> None:
+        self._world, self._rng, self._sessions = world, rng, sessions
+        self.driver = SimulatedDriver(world, rng)
+        self.driver.on_ask = self._speed_up
+        self.chain: list[ChainWrite] = []
+        self.taken: list[TakenBackup] = []
+        self.running = 0
+        self.last_error: ClientError | None = None
+        self._burst_until = self._written_at = -inf
+
+    def write_chain(self, end: float) -> None:
+        """Extend the chain until the virtual time ``end``."""
+        timeline = self._world.timeline
+        now = timeline.now
+        if now >= end:
+            return
+        if self._burst_until <= now < self._written_at + _SLOW_SECONDS:
+            timeline.at(now + _POLL_SECONDS, partial(self.write_chain, end))
+            return
+        sessions = self._sessions()
+        if now < self._burst_until:
+            sessions = [session for session in sessions if session.mode == "cp"] or sessions
+        session, position, self._written_at = self._rng.choice(sessions), len(self.chain), now
+        self.chain.append(ChainWrite(session.keyspace, session.mode == "cp", now, inf))
+
+        def answered(reply: Fields | None) -> None:
+            is_acknowledged = reply is not None and reply["ok"] is True and not reply.get("degraded")
+            if is_acknowledged:
+                self.chain[position] = self.chain[position]._replace(acknowledged_at=timeline.now)
+            timeline.at(timeline.now + (0.0 if is_acknowledged else _POLL_SECONDS), partial(self.write_chain, end))
+
+        put = {"op": "put", "key": _PREFIX + b"%d" % position, "value": b"x"}
+        session.ask(session.choose_member(), put if session.mode == "cp" else {**put, "cl": "quorum"}, answered)
+
+    def take(self) -> None:
+        """Start a backup of all keyspaces."""
+        self.running += 1
+        backup = Backup(BackupOptions(run_id=self._rng.randbytes(8)), lambda done, total: None)
+        self.driver.run(backup.run(), partial(self._finished, self._world.timeline.now))
+
+    def verdict(self, ap_writes_after: float) -> Verdict:
+        """Check every backup that succeeded. The latest backup, which ran without faults, must have succeeded."""
+        flaws = [backup_flaw(self.chain, backup, ap_writes_after) for backup in self.taken]
+        if self.running or self.last_error is not None:
+            flaws.append(f"the backup of the recovered cluster failed: {self.last_error or 'it did not finish'}")
+        flaw = next(filter(None, flaws), "")
+        reason = flaw or "every backup had all earlier writes, and no CP write without its predecessors"
+        return Verdict(checker=CHECKER, ok=not flaw, reason=reason, judged=len(self.taken))
+
+    def _speed_up(self, ask: Ask) -> None:
+        if ask.operation == "pause":
+            self._burst_until = self._world.timeline.now + _BURST_SECONDS
+
+    def _finished(self, begun_at: float, result: Mapping[str, KeyspaceBackup] | ClientError) -> None:
+        self.running -= 1
+        self.last_error = result if isinstance(result, ClientError) else None
+        if not isinstance(result, ClientError):
+            keys = [key for keyspace in result.values() for page in self.driver.pages(keyspace) for key in page.keys]
+            positions = frozenset(int(key.removeprefix(_PREFIX)) for key in keys if key.startswith(_PREFIX))
+            self.taken.append(TakenBackup(begun_at, positions))

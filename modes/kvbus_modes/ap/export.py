@@ -1,0 +1,160 @@
+"""Exports AP keyspaces for backups.
+
+One owner of a partition may have missed acknowledged writes. Before its replica is pinned, the owner therefore
+reconciles it with all other owners that respond. The replica is complete if these owners overlap every write quorum.
+An owner that is rebuilding, or is still taking the partition over, does not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+
+from kvbus.core.backup.page import Page
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.quorum import Requirement, target_clauses
+from kvbus.core.tick import Effects
+from kvbus.core.types import Epoch, NodeIndex
+from kvbus.errors import CorruptionError, Unsupported
+from kvbus.ports.export import PinRequest, Prepared
+from kvbus.ports.mode import ModeContext
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, Work
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.expiry import remaining_ttls
+from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, VALUE
+from kvbus_modes.ap.versions.siblings import read
+
+
+@dataclass(slots=True)
+class _Preparation:
+    """A pin that waits for reconciliations.
+
+    Attributes:
+        owners: The owners of each remaining partition in the topology ``epoch``, as a bit mask.
+        reconciled: The owners whose records this node has, as a bit mask for each partition.
+    """
+
+    request: PinRequest
+    done: Callable[[Prepared], None]
+    epoch: Epoch
+    owners: dict[int, int]
+    reconciled: dict[int, int]
+    failure: str = ""
+
+
+class ApExporter:
+    """See :class:`kvbus.ports.export.Exporter`. The mode calls :meth:`proceed` while ``preparations`` is not empty."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        replica: Replica,
+        ownership: Ownership,
+        background: BackgroundTasks,
+        anti_entropy: AntiEntropy,
+    ) -> None:
+        self._me, self._topology, self._links = context.me, context.topology, context.links
+        self._replica, self._ownership = replica, ownership
+        self._background, self._anti_entropy = background, anti_entropy
+        self._numbers = count()
+        # The preparations by the name of their background tasks.
+        self.preparations: dict[str, _Preparation] = {}
+
+    def exportable(self) -> list[int]:
+        """Return the partitions that this node owns, unless it is rebuilding them or taking them over."""
+        if self._replica.is_filling:
+            return []
+        owned = [partition for partition, owners in enumerate(self._topology.owners) if self._me in owners]
+        return [partition for partition in owned if partition not in self._ownership.pending_takeovers]
+
+    def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
+        """Reject the request, because only a leader can pause writes."""
+        raise Unsupported("writes to an AP keyspace cannot be paused; name a CP keyspace")
+
+    def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
+        """Start to reconcile the partitions with each of their other owners."""
+        own, name = frozenset(self.exportable()), f"backup {next(self._numbers)}"
+        owners = {partition: self._owners(partition) for partition in request.partitions if partition in own}
+        preparation = _Preparation(request, done, self._topology.epoch, owners, dict.fromkeys(owners, 1 << self._me))
+        self.preparations[name] = preparation
+        for peer in self._topology.state.living():
+            shared = [partition for partition, mask in owners.items() if mask >> peer & 1]
+            if shared and peer != self._me and self._links.responsive(now) >> peer & 1:
+                self._background.begin(name, peer, self._reconcile(preparation, peer, shared), out, urgent=True)
+
+    def proceed(self) -> None:
+        """Finish the preparations whose tasks have all ended. A task also ends when its peer is lost."""
+        for name, preparation in list(self.preparations.items()):
+            if preparation.epoch != self._topology.epoch or self._replica.is_filling:
+                self._drop_moved(preparation)
+            if not self._background.peers(name):
+                del self.preparations[name]
+                preparation.done(self._outcome(preparation))
+
+    def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
+        """Add the values that a get would return."""
+        newest = keyspace.conflicts == "newest"
+        for key, record in pairs:
+            if record.startswith(ONE_SIBLING):
+                flags, context_bytes = ONE.unpack_from(record)[6:8]
+                if flags == VALUE:
+                    page.add(key[ENGINE_HEAD_BYTES:], record[ONE_BYTES + context_bytes :])
+                    continue
+            values, _ = read(record, wall_ms, newest)
+            for value, ttl_ms in zip(values, remaining_ttls(record, wall_ms, newest), strict=True):
+                page.add(key[ENGINE_HEAD_BYTES:], value, 0 if ttl_ms is None else wall_ms + ttl_ms)
+
+    def _reconcile(self, preparation: _Preparation, peer: NodeIndex, partitions: Sequence[int]) -> Work:
+        keyspace = preparation.request.keyspace
+        complete = frozenset((yield from self._anti_entropy.complete_at_peer(keyspace)))
+        differing = frozenset((yield from self._anti_entropy.differing(keyspace, peer)))
+        for partition in partitions:
+            try:
+                if partition in differing and partition in preparation.owners:
+                    yield from self._anti_entropy.reconcile(keyspace, partition)
+            except CorruptionError as error:
+                preparation.failure = str(error)
+            except PeerCannotServe as error:
+                if isinstance(error, PeerCorrupt):
+                    preparation.failure = f"the replica on {self._topology.members[peer].name} is corrupt"
+            else:
+                if partition in complete:
+                    preparation.reconciled[partition] |= 1 << peer
+        return b""
+
+    def _drop_moved(self, preparation: _Preparation) -> None:
+        """Give up the partitions whose owners have changed, because a quorum must not mix old and new owners."""
+        own = frozenset(self.exportable())
+        preparation.epoch = self._topology.epoch
+        preparation.owners = {
+            partition: mask
+            for partition, mask in preparation.owners.items()
+            if partition in own and mask == self._owners(partition)
+        }
+
+    def _outcome(self, preparation: _Preparation) -> Prepared:
+        request, reconciled = preparation.request, preparation.reconciled
+        stale = [each for each in preparation.owners if self.may_lack_writes(request.keyspace, each, reconciled[each])]
+        reason = "its owners have changed"
+        if stale:
+            missing = ", ".join(self._topology.names(preparation.owners[stale[0]] & ~reconciled[stale[0]]))
+            reason = preparation.failure or f"acknowledged writes may exist only on {missing}, which cannot be read"
+        if request.allows_stale:
+            return Prepared(list(preparation.owners), stale, reason)
+        return Prepared(sorted(preparation.owners.keys() - stale), (), reason)
+
+    def may_lack_writes(self, keyspace: Keyspace, partition: int, reconciled: int) -> bool:
+        """Return whether the owners outside the bit mask ``reconciled`` could have acknowledged a write on their own.
+
+        A majority counts as well as the keyspace's W, because W may have been raised and a client may choose a quorum.
+        """
+        replicas = self._topology.groups[self._topology.group_of[partition]]
+        data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.living())
+        quorums = [target_clauses(size, replicas, dc) for size in (keyspace.w, "quorum") for dc in data_centres]
+        return any(Requirement(clauses, True).met_by(replicas.mask & ~reconciled) for clauses in quorums)
+
+    def _owners(self, partition: int) -> int:
+        return self._topology.groups[self._topology.group_of[partition]].mask

@@ -1,0 +1,114 @@
+"""Exports CP keyspaces for backups, with all Raft groups at one point in time.
+
+A backup takes two rounds. In the first round, every leader pauses its proposals. In the second round, which begins when
+all groups are paused, each leader confirms its leadership as it does for a read, and takes a snapshot while it is still
+paused. Every write in the snapshots was therefore proposed before the second round began, and the snapshots contain
+every write that was acknowledged by then. No snapshot has a write without the writes that preceded it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from kvbus.consensus.messages import Output
+from kvbus.core.backup.page import Page
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.tick import Effects
+from kvbus.errors import ClientError, Overloaded
+from kvbus.ports.export import PinRequest, Prepared
+from kvbus.ports.mode import ModeContext
+from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
+from kvbus_modes.cp.raft.entries import expiry_of, read_record
+from kvbus_modes.cp.raft.replicas import Replicas
+from kvbus_modes.cp.requests.dispatch import Requests
+
+PAUSE_SECONDS = 0.25
+_CONFIRMATION_MS = 2000
+_PAUSE_BITS = 24
+_NOT_LEADER = "the leader of a Raft group has changed"
+
+
+@dataclass(slots=True)
+class _Confirmation:
+    """A pin that waits for ``remaining`` groups. ``terms`` holds the term in which each group must still be led."""
+
+    request: PinRequest
+    done: Callable[[Prepared], None]
+    terms: Mapping[int, int]
+    remaining: int
+    failure: str = ""
+
+
+class CpExporter:
+    """See :class:`kvbus.ports.export.Exporter`."""
+
+    def __init__(self, context: ModeContext, replicas: Replicas, requests: Requests, output: Output) -> None:
+        self._topology, self._replicas, self._requests, self._output = context.topology, replicas, requests, output
+        # The number of the latest pause, and the terms of the groups that this node led when that pause began.
+        self._pause = context.incarnation << _PAUSE_BITS
+        self._paused_terms: Mapping[int, int] = {}
+
+    def exportable(self) -> list[int]:
+        """Return the partitions that this node leads."""
+        terms = self._led_terms()
+        return [partition for partition, group in enumerate(self._topology.raft_group_of) if group in terms]
+
+    def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
+        """Hold new writes for at most ``PAUSE_SECONDS``."""
+        if self._requests.paused_until:
+            raise Overloaded("another backup has paused this node's writes; try again")
+        self._requests.paused_until = now + PAUSE_SECONDS
+        self._pause += 1
+        self._paused_terms = self._led_terms()
+        group_of = self._topology.raft_group_of
+        return self._pause, {partition: self._paused_terms[group_of[partition]] for partition in self.exportable()}
+
+    def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
+        """Confirm the leadership of the partitions' groups with a linearizable read in each of them."""
+        groups = list(dict.fromkeys(self._topology.raft_group_of[partition] for partition in request.partitions))
+        known = self._led_terms() if request.pause is None else self._paused_terms
+        confirmation = _Confirmation(request, done, {group: known.get(group, -1) for group in groups}, len(groups))
+        for group in groups:
+            # No user key is empty, so the read finds nothing. A node that does not lead never forwards a peer's read.
+            key = request.keyspace.engine_head(group)
+            read = GroupRequest("get", request.keyspace.space, group, [key], [None], [None], _CONFIRMATION_MS)
+            self._requests.begin(read, partial(self._confirmed, confirmation), now, self._output, out, from_peer=True)
+
+    def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
+        """Add each record that exists and has not expired."""
+        for key, record in pairs:
+            revision, values = read_record(record, wall_ms)
+            if values:
+                page.add(key[ENGINE_HEAD_BYTES:], values[0], expiry_of(record), keyspace.rev_base + revision)
+
+    def _confirmed(
+        self, confirmation: _Confirmation, answers: Sequence[Answer] | NotLeader, term: int, now: float, out: Effects
+    ) -> None:
+        if isinstance(answers, NotLeader):
+            confirmation.failure = _NOT_LEADER
+        elif isinstance(answers[0], ClientError):
+            confirmation.failure = answers[0].message
+        confirmation.remaining -= 1
+        if confirmation.remaining:
+            return
+        request, failure = confirmation.request, confirmation.failure or self._objection(confirmation, now)
+        confirmation.done(Prepared((), reason=failure) if failure else Prepared(request.partitions))
+        if request.pause == self._pause and now < self._requests.paused_until:
+            self._requests.paused_until = now
+            out.wake(now)
+
+    def _objection(self, confirmation: _Confirmation, now: float) -> str:
+        """Return why a snapshot that is taken now would be invalid, or an empty string."""
+        if not confirmation.terms.items() <= self._led_terms().items():
+            return _NOT_LEADER
+        pause = confirmation.request.pause
+        if pause is not None and (pause != self._pause or now >= self._requests.paused_until):
+            return f"the leaders could not all be confirmed within {PAUSE_SECONDS * 1000:.0f} ms"
+        return ""
+
+    def _led_terms(self) -> dict[int, int]:
+        """Return the term of each group that this node leads and whose data it has."""
+        groups = map(self._replicas.serving, self._replicas.groups)
+        return {group.number: group.log.term for group in groups if group is not None and group.lead is not None}

@@ -1,0 +1,196 @@
+"""``kvbus backup`` and ``kvbus restore`` on real clusters."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+from shutil import copytree, rmtree
+from threading import Event
+
+import pytest
+
+from kvbus import Client
+from kvbus.cli.backup.page_writer import MARKER_KEY
+from kvbus.errors import ClientError, Conflict
+from tests.live.command_server import environment
+from tests.live.local_cluster import local_cluster, run_kvbus
+
+BANK = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
+
+
+def partitions(number):
+    return f"[cluster]\npartitions = {number}\n"
+
+
+def kvbus(cluster, *arguments, status=0):
+    done = run_kvbus(*map(str, arguments), "--dir", str(cluster.folder))
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def started(cluster, *arguments):
+    command = [sys.executable, "-m", "kvbus", *map(str, arguments), "--dir", str(cluster.folder)]
+    return subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def contents(cluster, keyspace, prefix=b""):
+    with Client(cluster.addresses, keyspace=keyspace) as client:
+        return {entry.key: sorted(entry.values) for entry in client.scan(prefix, with_values=True)}
+
+
+def fill(cluster, keyspace, number, prefix=b"key"):
+    items = {prefix + b"%d" % each: os.urandom(50) for each in range(number)}
+    with Client(cluster.addresses, keyspace=keyspace, deadline_ms=30_000) as client:
+        client.put_many(items, raise_on_error=True)
+    return {key: [value] for key, value in items.items()}
+
+
+def wait_for(is_true):
+    deadline = time.monotonic() + 60
+    while not is_true():
+        assert time.monotonic() < deadline
+        time.sleep(0.002)
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("single"), nodes=1, settings=partitions(8) + BANK) as cluster:
+        yield cluster
+
+
+@pytest.mark.slow
+def test_backup_under_writes_and_a_crash_restores_into_one_node_and_into_five(tmp_path):
+    acknowledged, stop, place = [], Event(), tmp_path / "backups"
+
+    def write_chain(addresses):
+        with Client(addresses) as client:
+            for number in count():
+                keyspace = ("bank", "ledger", "default")[number % 3]
+                with suppress(ClientError):
+                    if not client.put(b"chain%d" % number, b"x", keyspace=keyspace).degraded:
+                        acknowledged.append((keyspace, number))
+                if stop.is_set():
+                    return
+
+    with local_cluster(tmp_path / "three", settings=partitions(16) + BANK) as source, ThreadPoolExecutor() as pool:
+        kvbus(source, "keyspace", "add", "ledger", "--mode", "cp")
+        filled = {keyspace: fill(source, keyspace, 10_000) for keyspace in ("bank", "default")}
+        writer = pool.submit(write_chain, source.addresses)
+        try:
+            wait_for(lambda: len(acknowledged) > 50)
+            before = list(acknowledged)
+            with started(source, "backup", place) as backup:
+                wait_for((place / "objects").exists)
+                source.signal("n1", signal.SIGKILL)
+                assert not (place / "manifests").exists()
+                said = backup.communicate(timeout=90)[0]
+                assert backup.returncode == 0, said
+        finally:
+            stop.set()
+        writer.result()
+        assert time.time() - source.metric("n2", "kvbus_last_backup_timestamp_seconds") < 120
+    restored = []
+    for nodes, number in ((1, 4), (5, 32)):
+        with local_cluster(tmp_path / str(nodes), nodes=nodes, settings=partitions(number)) as target:
+            kvbus(target, "restore", place)
+            restored.append({keyspace: contents(target, keyspace) for keyspace in ("bank", "ledger", "default")})
+    assert restored[0] == restored[1]
+    assert all(filled[keyspace].items() <= restored[0][keyspace].items() for keyspace in filled)
+    assert all(b"chain%d" % number in restored[0][keyspace] for keyspace, number in before)
+    has_cp = [
+        b"chain%d" % number in restored[0][keyspace] for keyspace, number in acknowledged if keyspace != "default"
+    ]
+    assert has_cp == sorted(has_cp, reverse=True)
+    assert not has_cp[-1]
+
+
+def test_restore_keeps_siblings_and_expiry_and_rejects_old_revisions(single, tmp_path):
+    with Client(single.addresses) as client:
+        client.put(b"a/cart", b"apple")
+        client.put(b"a/cart", b"pear", ctx=b"")
+        stale = client.put(b"a/lock", b"anna", keyspace="bank", ttl_ms=600_000).rev
+        client.put(b"a/token", b"v", keyspace="bank", ttl_ms=2000)
+        kvbus(single, "backup", tmp_path)
+        wait_for(lambda: not client.get(b"a/token", keyspace="bank").values)
+    # The keyspace default of the new cluster exists already, and its log starts again.
+    with local_cluster(tmp_path / "new", nodes=1, mode="cp", settings=partitions(8)) as target:
+        assert "has mode cp" in kvbus(target, "restore", tmp_path, status=1)
+        assert "1 keys restored" in kvbus(
+            target, "restore", tmp_path, "--ks", "bank", "--into", "default", "--prefix", "a/"
+        )
+        kvbus(target, "restore", tmp_path, "--ks", "default", "--into", "carts", "--prefix", "a/")
+        assert contents(target, "carts") == {b"a/cart": [b"apple", b"pear"]}
+        assert contents(target, "default") == {b"a/lock": [b"anna"]}
+        with Client(target.addresses) as client:
+            lock = client.get(b"a/lock", with_ttl=True)
+            assert 500_000 < lock.ttls_ms[0] < 598_500
+            for revision in range(1, stale + 10):
+                with pytest.raises(Conflict):
+                    client.cas(b"a/lock", b"thief", rev=revision)
+            assert client.cas(b"a/lock", b"bert", rev=lock.rev).rev > stale
+
+
+@pytest.mark.parametrize("keyspace", ["default", "bank"])
+def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keyspace):
+    original = fill(single, keyspace, 3, b"b/")
+    kvbus(single, "backup", tmp_path, "--ks", keyspace)
+    with Client(single.addresses, keyspace=keyspace) as client:
+        revision = client.get(b"b/0").rev
+        client.delete(b"b/0")
+        client.put(b"b/1", b"newer")
+        assert "already has keys" in kvbus(single, "restore", tmp_path, "--prefix", "b/", status=1)
+        counts = json.loads(kvbus(single, "restore", tmp_path, "--prefix", "b/", "--if-absent", "-o", "json"))
+        assert counts["keyspaces"] == {keyspace: {"restored": 1, "expired": 0, "present": 2}}
+        assert contents(single, keyspace, b"b/") == original | {b"b/1": [b"newer"]}
+        if revision is not None:
+            with pytest.raises(Conflict):
+                client.cas(b"b/0", b"v", rev=revision)
+    kvbus(single, "restore", tmp_path, "--prefix", "b/", "--overwrite")
+    assert contents(single, keyspace, b"b/") == original
+    assert "no key" in kvbus(single, "restore", tmp_path, "--prefix", "typo", status=3)
+
+
+def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path):
+    fill(single, "bank", 100, b"c/")
+    kvbus(single, "backup", tmp_path / "good", "--ks", "bank")
+    (manifest,) = (tmp_path / "good" / "manifests").iterdir()
+    last = "objects/" + json.loads(manifest.read_text().splitlines()[0])["keyspaces"]["bank"]["objects"][-1][0]
+
+    def flip(path):
+        data = bytearray(path.read_bytes())
+        data[len(data) // 2] ^= 1
+        path.write_bytes(data)
+
+    cases = [
+        (flip, last, "is corrupt"),
+        (os.unlink, last, "is missing"),
+        (flip, f"manifests/{manifest.name}", "checksum does not match"),
+        (rmtree, "manifests", "no complete backup"),
+    ]
+    with Client(single.addresses) as client:
+        epoch = client.topology()["epoch"]
+        for number, (damage, path, message) in enumerate(cases):
+            place = copytree(tmp_path / "good", tmp_path / str(number))
+            damage(place / path)
+            assert message in kvbus(single, "restore", place, "--ks", "bank", "--into", "never", status=1)
+        assert (client.topology()["epoch"], "never" in client.hello()["keyspaces"]) == (epoch, False)
+
+
+def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
+    original = fill(single, "default", 20_000, b"d/")
+    kvbus(single, "backup", tmp_path, "--ks", "default")
+    arguments = ("restore", tmp_path, "--ks", "default", "--into", "resumed", "--prefix", "d/")
+    kvbus(single, "keyspace", "add", "resumed")
+    with Client(single.addresses, keyspace="resumed") as client, started(single, *arguments) as restore:
+        wait_for(lambda: next(iter(client.scan(b"d/", page_keys=1)), None))
+        restore.kill()
+        assert client.get(MARKER_KEY).values
+    assert "unfinished restore" in kvbus(single, *arguments[:-2], status=1)
+    kvbus(single, *arguments)
+    assert contents(single, "resumed") == original
+    assert "already has keys" in kvbus(single, *arguments, status=1)

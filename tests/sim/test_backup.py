@@ -1,0 +1,376 @@
+"""Backups of simulated clusters: their guarantees, the pause, pins, and the revisions after a restore."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.survey import survey
+from kvbus.backup.targets import REVISION_GAP, Target, check_targets, next_rev_base, prepare_targets
+from kvbus.core.backup.handler import PIN_SECONDS
+from kvbus.core.backup.page import Page
+from kvbus.core.backup.pins import PAGE_RECORDS
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import Conflict, Corrupt, NoQuorum, Unsupported
+from kvbus.node import assembly
+from kvbus.sim.world import World
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_flaw
+from kvbus.torture.swarm.session import Session
+from kvbus_modes.cp.export import PAUSE_SECONDS
+from tests.sim.flushed import KEYS, damage, flushed, value_of
+from tests.sim.test_members import ask, refusal
+
+NOW_MS = 1_800_000_000_000
+
+
+def cluster(nodes=3, seed=1, partitions=8, **options):
+    keyspaces = {"default": Keyspace(name="default"), "bank": Keyspace(name="bank", mode="cp")}
+    world = World(nodes, seed=seed, partitions=partitions, keyspaces=keyspaces, **options)
+    world.settle()
+    world.timeline.run(3)
+    return world
+
+
+def perform(world, procedure, driver=None):
+    results = []
+    (driver or SimulatedDriver(world, Random(1))).run(procedure, results.append)
+    world.timeline.run(200, until=lambda: bool(results))
+    if isinstance(results[0], Exception):
+        raise results[0]
+    return results[0]
+
+
+def back_up(world, on_ask=lambda request: None, **options):
+    """Return the manifest's entries, and the (key, value, expiry) rows of each keyspace."""
+    driver = SimulatedDriver(world, Random(1))
+    driver.on_ask = on_ask
+    entries = perform(world, Backup(BackupOptions(run_id=b"run", **options), lambda done, total: None).run(), driver)
+    return entries, {
+        name: sorted(row for p in driver.pages(entry) for row in zip(p.keys, p.values, p.expiries_ms, strict=True))
+        for name, entry in entries.items()
+    }
+
+
+def fill(world, keyspace, count=60):
+    rows = sorted((b"k%d" % number, b"v%d" % number, 0) for number in range(count))
+    with world.client(keyspace=keyspace) as client:
+        client.put_many([row[:2] for row in rows], raise_on_error=True)
+    return rows
+
+
+def pins(world):
+    return sum(process.node.stats()["backup_pins"] for process in world.processes.values() if process.is_up)
+
+
+def test_backup_has_live_values_with_siblings_and_absolute_expiry_but_no_receipts():
+    world = cluster()
+    for keyspace in ("default", "bank"):
+        with world.client(keyspace=keyspace) as client:
+            client.put(b"deleted", b"v")
+            client.delete(b"deleted")
+            client.put(b"expired", b"v", ttl_ms=1)
+            client.put(b"empty", b"")
+            client.put(b"session", b"v", ttl_ms=60_000)
+    expiry_ms = (ask(world, "n1", "stats")["stats"]["wall_clock_s"] + 60) * 1000
+    with world.client() as client:
+        client.put(b"cart", b"apple")
+        client.put(b"cart", b"pear", ctx=b"")
+        revision = client.incr(b"counter", id="once", keyspace="bank") and client.get(b"counter", keyspace="bank").rev
+    world.timeline.run(10)
+    entries, rows = back_up(world)
+    assert rows["default"][:-1] == [(b"cart", b"apple", 0), (b"cart", b"pear", 0), (b"empty", b"", 0)]
+    assert rows["bank"][:-1] == [(b"counter", b"1", 0), (b"empty", b"", 0)]
+    assert [each[-1] for each in rows.values()] == [(b"session", b"v", pytest.approx(expiry_ms, abs=1500))] * 2
+    assert (entries["default"].keys, entries["default"].settings["w"], entries["bank"].mode) == (3, 2, "cp")
+    assert entries["bank"].max_rev >= revision
+    assert pins(world) == 0
+
+
+def test_large_partition_is_split_into_pages_that_ignore_later_writes_and_compactions():
+    world = cluster(1, partitions=1)
+    rows, exports = fill(world, "bank", 2 * PAGE_RECORDS + 5), []
+    writer = world.open_plain_client("n1")
+
+    def disturb(request):
+        if request.operation == "export":
+            exports.append(request)
+            for op in ({"op": "delete", "ks": "bank", "key": b"k999"}, {"op": "admin.flush"}, {"op": "admin.compact"}):
+                writer.ask(op, lambda reply: None, patience=1)
+
+    entries, found = back_up(world, disturb, keyspaces=["bank"])
+    assert found == {"bank": rows}
+    assert [each.keys for each in entries["bank"].objects] == [PAGE_RECORDS, PAGE_RECORDS, 5]
+    assert ask(world, "n1", "get", ks="bank", key=b"k999")["values"] == []
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_cp_write_lacks_its_predecessors_when_leaders_change_between_the_rounds(seed):
+    world, rng = cluster(seed=seed), Random(seed)
+    sessions = [Session(world, {}, rng, "bank", "cp")]
+    backups = Backups(world, rng, lambda: sessions)
+    speed_up, victims = backups.driver.on_ask, []
+
+    def disturb(request):
+        speed_up(request)
+        if request.operation == "pin" and not victims:
+            victims.append(request.node)
+            # A paused process is deposed without noticing it, and a stopping one transfers its leaderships.
+            (world.pause if seed % 2 else world.stop)(request.node)
+            world.timeline.at(world.timeline.now + 4, lambda: (world.resume if seed % 2 else world.start)(request.node))
+
+    backups.driver.on_ask = disturb
+    backups.write_chain(world.timeline.now + 25)
+    for _ in range(4):
+        world.timeline.run(1)
+        backups.take()
+        world.timeline.run(60, until=lambda: not backups.running)
+    assert (len(victims), len(backups.taken)) == (1, 4)
+    assert backups.verdict(0).ok
+    assert len(backups.taken[-1].positions) > 20
+
+
+def test_checker_reports_a_missing_write_and_a_missing_predecessor():
+    chain = [ChainWrite("bank", True, time, time + 0.5) for time in (1, 2, 3)]
+    assert backup_flaw(chain, TakenBackup(2, frozenset({0, 1}))) == ""
+    assert "acknowledged at 1.500 s" in backup_flaw(chain, TakenBackup(2, frozenset()))
+    assert "has the later CP write 2" in backup_flaw(chain, TakenBackup(2, frozenset({0, 2})))
+
+
+def test_writes_resume_once_and_pins_expire_after_the_command_crashes():
+    world, replies = cluster(1), []
+    assert ask(world, "n1", "admin.pin", ks="bank", pin=b"p", partitions=[0])["partitions"] == [0]
+    client = world.open_plain_client("n1")
+    world.timeline.run(0.5)
+    begun = world.timeline.now
+    for fields in ({"op": "admin.pause"}, {"op": "incr", "key": b"n"}, {"op": "get", "key": b"other"}):
+        client.ask({"ks": "bank", **fields}, lambda reply: replies.append((world.timeline.now, reply)), patience=2)
+    world.timeline.run(1)
+    (_, pause), (read_at, _), (written_at, written) = replies
+    assert read_at - begun < 0.05
+    assert written_at - begun == pytest.approx(PAUSE_SECONDS, abs=0.03)
+    assert (written["number"], ask(world, "n1", "get", ks="bank", key=b"n")["values"]) == (1, [b"1"])
+    late = ask(world, "n1", "admin.pin", ks="bank", pin=b"q", partitions=[0], pause=pause["pause"])
+    assert (late["partitions"], pins(world)) == ([], 2)
+    world.timeline.run(PIN_SECONDS + 1)
+    assert pins(world) == 0
+    assert "expired" in refusal(ask(world, "n1", "admin.export", ks="bank", pin=b"p", partition=0))[1]
+
+
+def test_three_failed_pauses_suggest_each_group_which_works():
+    world, pauses = cluster(), []
+    rows = fill(world, "bank")
+
+    def delay(request):
+        if request.operation == "pin" and request.node == "n1":
+            pauses.append(request)
+            world.pause("n1")
+            world.timeline.at(world.timeline.now + PAUSE_SECONDS, lambda: world.resume("n1"))
+
+    with pytest.raises(NoQuorum, match=r"within 250 ms.*--each-group"):
+        back_up(world, delay, keyspaces=["bank"])
+    assert (len(pauses), pins(world)) == (3, 0)
+    assert back_up(world, delay, keyspaces=["bank"], each_group=True)[1] == {"bank": rows}
+
+
+def test_owner_that_missed_writes_exports_them():
+    world = cluster(repair_seconds=3600)
+    world.partition("n3")
+    world.timeline.run(5)
+    with world.client("n1") as client:
+        client.put_many([(key, b"v") for key in KEYS], raise_on_error=True)
+    # The restart discards the hints. The pin is requested at once, before anti-entropy has repaired the replica.
+    world.kill("n1")
+    world.kill("n3")
+    world.heal()
+    world.start("n3")
+    world.timeline.run(2.5)
+    engine = world.processes["n3"].engine
+    keyspace = world.processes["n3"].node.keyspaces["default"]
+    engine.purge([key for key, _ in engine.scan(keyspace.engine_head(0), keyspace.engine_head(8))])
+    world.processes["n3"].node.modes["ap"]._replica.changes.forget_all()
+    assert ask(world, "n3", "admin.pin", pin=b"p", partitions=list(range(8)))["partitions"] == list(range(8))
+    pages = [Page.decode(ask(world, "n3", "admin.export", pin=b"p", partition=each)["page"]) for each in range(8)]
+    assert sorted(key for page in pages for key in page.keys) == KEYS
+
+
+def test_single_owner_is_not_enough_unless_the_user_accepts_it():
+    world = cluster()
+    rows = fill(world, "default")
+    world.kill("n1")
+    world.kill("n2")
+    with pytest.raises(NoQuorum, match=r"only on n1, n2.*--cl one"):
+        back_up(world, keyspaces=["default"])
+    with pytest.raises(NoQuorum, match="no Raft leader"):
+        back_up(world)
+    entries, found = back_up(world, keyspaces=["default"], allows_stale=True)
+    assert (entries["default"].is_degraded, found["default"]) == (True, rows)
+
+
+def test_rebuilding_owner_does_not_count():
+    world = cluster()
+    fill(world, "default")
+    world.kill("n1")
+    world.kill("n2")
+    world.processes["n2"].disk = type(world.processes["n2"].disk)()
+    world.skip_directory_wait()
+    world.start("n2")
+    world.timeline.run(5)
+    assert world.processes["n2"].node.stats()["ap_filling"]
+    with pytest.raises(NoQuorum, match="only on n1, n2"):
+        back_up(world, keyspaces=["default"])
+
+
+@pytest.mark.parametrize("keyspace", ["default", "bank"])
+@pytest.mark.parametrize("event", ["kill", "join"])
+def test_backup_survives_a_crash_or_a_rebalance(keyspace, event):
+    world, exports = cluster(), []
+    rows = fill(world, keyspace)
+
+    def disturb(request):
+        if request.operation == ("export" if event == "kill" else "backup"):
+            exports.append(request)
+            if len(exports) == 3 and event == "kill":
+                world.kill(request.node)
+
+    if event == "join":
+        world.join("n4", lambda: None)
+        world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
+        assert world.is_moving()
+    assert back_up(world, disturb, keyspaces=[keyspace])[1] == {keyspace: rows}
+    assert len(exports) >= 3
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_corrupt_block_fails_the_backup_and_is_identified(mode):
+    world = flushed(1, random_bytes=2000, mode=mode)
+    damage(world, "n1", 0.3)
+    with pytest.raises(Corrupt, match=r"n1 cannot export partition \d of default: .*table-\S+ at byte \d+"):
+        back_up(world)
+
+
+def test_other_ap_owners_replace_a_corrupt_one():
+    world = flushed(3, random_bytes=2000)
+    damage(world, "n1", 0.3)
+    assert back_up(world)[1]["default"] == [(key, value_of(key, 2000), 0) for key in KEYS]
+
+
+def test_member_without_the_features_blocks_pins_and_rev_base(monkeypatch):
+    hello = assembly._hello
+    monkeypatch.setattr(
+        assembly,
+        "_hello",
+        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name == "n3" else {})),
+    )
+    world = cluster()
+    assert "not supported by n3" in refusal(ask(world, "n1", "admin.pin", pin=b"p", partitions=[0]))[1]
+    assert "upgrade kvbus on n3" in refusal(ask(world, "n1", "admin.keyspace", name="bank", rev_base=5))[1]
+
+
+def test_nodes_without_the_operations_are_listed():
+    procedure = survey()
+    next(procedure)
+    procedure.send({"partitions": 1, "nodes": [{"name": name, "status": "up"} for name in ("n1", "n2", "n3")]})
+    with pytest.raises(Unsupported, match=r"on n1, n3 .*kvbus dump"):
+        procedure.send([Unsupported("old"), {}, Unsupported("old")])
+
+
+def test_mode_without_an_exporter_is_named_and_can_be_left_out():
+    world = cluster(1)
+    capabilities = world.processes["n1"].node.capabilities
+    capabilities["ap"] = replace(capabilities["ap"], supports_backup=False)
+    with pytest.raises(Unsupported, match=r"keyspace default has mode ap.*kvbus dump.*--ks"):
+        back_up(world)
+    assert list(back_up(world, keyspaces=["bank"])[0]) == ["bank"]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"op": "admin.pin", "pin": "text", "partitions": [0]},
+        {"op": "admin.pin", "pin": b"p", "partitions": [8]},
+        {"op": "admin.pin", "pin": b"p", "partitions": []},
+        {"op": "admin.export", "pin": b"p", "partition": 0},
+        {"op": "admin.backup", "taken_at_ms": "now"},
+        {"op": "admin.keyspace", "name": "bank", "rev_base": 1.5},
+        {"op": "admin.keyspace", "name": "default", "rev_base": 5},
+    ],
+)
+def test_invalid_request_is_rejected(fields):
+    world = cluster(1)
+    assert refusal(ask(world, "n1", fields.pop("op"), **fields))[0] == "bad_request"
+    assert pins(world) == 0
+
+
+def prepare(world, entry, now_ms=NOW_MS):
+    targets, found = [Target("bank", "bank", entry)], perform(world, survey())
+    check_targets(targets, found)
+    return perform(world, prepare_targets(targets, found, NOW_MS, now_ms))
+
+
+def test_revision_from_before_the_restore_conflicts_on_every_node_and_new_ones_work():
+    lost = cluster()
+    with lost.client(keyspace="bank") as client:
+        stale = client.put(b"lock", b"anna").rev
+    entry = back_up(lost)[0]["bank"]
+    world = cluster()
+    prepare(world, entry)
+    world.kill("n3")
+    world.start("n3")
+    world.timeline.run(5)
+    with world.client(keyspace="bank") as client:
+        revision = client.put(b"lock", b"bert").rev
+    assert revision > stale + REVISION_GAP
+    for name in world.names:
+        with world.client(name, keyspace="bank") as client:
+            assert (client.get(b"lock").rev, client.get(b"lock", with_ttl=True).rev) == (revision, revision)
+            assert client.get(b"absent").rev == 0
+            for old in range(1, stale + 10):
+                with pytest.raises(Conflict, match=str(revision)) as conflict:
+                    client.cas(b"lock", b"anna", rev=old)
+                assert conflict.value.details["rev"] == revision
+                assert not client.touch(b"lock", 60_000, rev=old)
+            assert client.touch(b"lock", 60_000, rev=revision)
+            revision = client.cas(b"lock", b"carl", rev=revision).rev
+            assert client.cas(name, b"v", rev=0).rev > stale + REVISION_GAP
+    assert back_up(world)[0]["bank"].max_rev >= revision
+    assert "cannot be lowered" in refusal(ask(world, "n1", "admin.keyspace", name="bank", rev_base=1))[1]
+
+
+def test_revisions_keep_growing_if_a_restored_keyspace_is_dropped_and_added_again():
+    world = cluster(1)
+    prepare(world, back_up(world)[0]["bank"])
+    revision = ask(world, "n1", "put", ks="bank", key=b"k", value=b"v")["rev"]
+    assert ask(world, "n1", "admin.drop_keyspace", name="bank")["ok"]
+    assert ask(world, "n1", "admin.keyspace", name="bank", mode="cp")["ok"]
+    assert ask(world, "n1", "put", ks="bank", key=b"k", value=b"v")["rev"] > revision
+
+
+def test_keyspace_that_is_replaced_during_the_backup_fails_it():
+    world, replaced = cluster(1), []
+    admin = world.open_plain_client("n1")
+
+    def replace_keyspace(request):
+        if request.operation == "unpin" and not replaced:
+            replaced.append(request)
+            drop, add = ({"op": op, "name": "orders"} for op in ("admin.drop_keyspace", "admin.keyspace"))
+            admin.ask(drop, lambda reply: admin.ask({**add, "mode": "ap"}, replaced.append, patience=5), patience=5)
+
+    assert ask(world, "n1", "admin.keyspace", name="orders")["ok"]
+    with pytest.raises(NoQuorum, match="orders was dropped"):
+        back_up(world, replace_keyspace)
+
+
+def test_cp_restore_needs_every_member():
+    world = cluster()
+    entry = back_up(world)[0]["bank"]
+    world.kill("n3")
+    with pytest.raises(NoQuorum, match="no reply from n3"):
+        prepare(world, entry)
+
+
+@pytest.mark.parametrize("highest", [7, NOW_MS * 1000 + 5 * REVISION_GAP])
+def test_second_restore_of_one_backup_starts_above_the_revisions_of_the_first(highest):
+    first, second = (next_rev_base(highest, NOW_MS, NOW_MS + seconds * 1000) for seconds in (10, 70))
+    assert highest + REVISION_GAP <= first < first + 60 * 100_000 < second < 1 << 53

@@ -1,0 +1,133 @@
+"""The files of backups: verification, listing, ``--keep``, ``--at``, and the checks of locations."""
+
+import json
+import os
+import time
+
+import pytest
+from typer.testing import CliRunner
+
+from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
+from kvbus.cli.backup.repository import DamagedBackup, Repository
+from kvbus.cli.backup.restore import choose_backup
+from kvbus.cli.backup.stores import open_store
+from kvbus.cli.main import app
+from kvbus.core.backup.page import Page
+from kvbus.errors import ConfigError
+
+DAY_SECONDS = 86_400
+S3 = {"AWS_ENDPOINT_URL": "http://127.0.0.1:9", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+
+
+def store(repository, taken_at_ms, *values):
+    objects = [StoredPage(*repository.write_page(Page([b"k"], [each], [0], [0]).encode()), 1) for each in values]
+    entry = KeyspaceBackup(mode="ap", settings={"w": 2}, max_rev=0, is_degraded=False, objects=objects)
+    manifest = Manifest(cluster="kv", taken_at_ms=taken_at_ms, is_point_in_time=True, keyspaces={"default": entry})
+    repository.write_manifest(manifest)
+    return manifest
+
+
+def backups(folder, *options):
+    return CliRunner().invoke(app, ["backups", str(folder), *options])
+
+
+def test_page_has_the_documented_bytes():
+    page = Page([b"k"], [b"hi"], [5], [7])
+    expected = "01000000 01000000 6b  01000000 02000000 6869  0500000000000000  0700000000000000"
+    assert page.encode() == bytes.fromhex(expected)
+    assert Page.decode(page.encode()) == page
+
+
+def test_every_flipped_bit_in_a_manifest_is_detected(tmp_path):
+    manifest = store(Repository(str(tmp_path)), 1, b"v")
+    data = manifest.encode()
+    assert Manifest.decode(data) == manifest
+    for bit in range(len(data) * 8):
+        with pytest.raises(ValueError, match="checksum"):
+            Manifest.decode((int.from_bytes(data, "big") ^ 1 << bit).to_bytes(len(data), "big"))
+
+
+def test_verify_names_corrupt_and_missing_objects(tmp_path):
+    corrupt, missing = (
+        tmp_path / "objects" / each.name for each in store(Repository(str(tmp_path)), 1, b"a", b"b").objects
+    )
+    assert "verified" in backups(tmp_path, "--verify").stdout
+    corrupt.write_bytes(corrupt.read_bytes()[:-1] + bytes([corrupt.read_bytes()[-1] ^ 1]))
+    missing.unlink()
+    assert backups(tmp_path).exit_code == 0
+    done = backups(tmp_path, "--verify", "-o", "json")
+    assert done.exit_code == 1
+    assert json.loads(done.stdout)["backups"][0]["problems"] == [
+        f"objects/{corrupt.name} is corrupt: its checksum does not match",
+        f"objects/{missing.name} is missing",
+    ]
+
+
+def test_backup_without_a_manifest_is_not_listed(tmp_path):
+    Repository(str(tmp_path)).write_page(Page().encode())
+    done = backups(tmp_path)
+    assert (done.exit_code, done.stdout) == (3, "")
+
+
+def test_new_backup_repairs_an_object_that_it_shares(tmp_path):
+    repository = Repository(str(tmp_path))
+    (stored,) = store(repository, 1, b"v").objects
+    (tmp_path / "objects" / stored.name).write_bytes(b"damaged")
+    store(repository, 2, b"v")
+    assert repository.read_page(stored).values == [b"v"]
+
+
+def test_keep_deletes_only_old_unreferenced_objects_and_never_the_new_backup(tmp_path):
+    repository = Repository(str(tmp_path))
+    # The clock was set back before the last backup.
+    old, kept, new = (
+        store(repository, 2, b"old", b"shared"),
+        store(repository, 3, b"shared"),
+        store(repository, 1, b"n"),
+    )
+    (tmp_path / "objects" / "notes.txt").write_text("not ours")
+    assert repository.prune(2, new.name, time.time()) == [old.name]
+    assert len(os.listdir(tmp_path / "objects")) == 4
+    assert repository.prune(2, new.name, time.time() + DAY_SECONDS + 1) == []
+    assert {*os.listdir(tmp_path / "objects")} == {kept.objects[0].name, new.objects[0].name, "notes.txt"}
+
+
+def test_keep_deletes_nothing_if_a_kept_manifest_is_corrupt(tmp_path):
+    repository = Repository(str(tmp_path))
+    names = [store(repository, number, b"%d" % number).name for number in range(3)]
+    (tmp_path / "manifests" / f"{names[1]}.manifest").write_bytes(b"{}")
+    with pytest.raises(DamagedBackup, match=names[1]):
+        repository.prune(2, names[2], time.time() + 2 * DAY_SECONDS)
+    assert (repository.names(), len(os.listdir(tmp_path / "objects"))) == (names, 3)
+    assert backups(tmp_path).exit_code == 1
+
+
+NAMES = ["20261224T020000.300Z", "20261225T020000.300Z", "20261225T020000.900Z", "20261225T140000.000Z"]
+
+
+@pytest.mark.parametrize(
+    ("at", "index"),
+    [(None, 3), ("2026-12-25", 3), ("2026-12-25T02:00", 2), ("2026-12-25T02:59+01:00", 0), (NAMES[1], 1)],
+)
+def test_at_selects_the_newest_backup_up_to_the_end_of_its_period(at, index):
+    assert choose_backup(NAMES, at, "here") == NAMES[index]
+
+
+@pytest.mark.parametrize(
+    ("at", "message"), [("2026-12-23", "oldest"), ("today", "not a time"), ("2026-13-01", "not a")]
+)
+def test_unusable_at_is_explained(at, message):
+    with pytest.raises(ConfigError, match=message):
+        choose_backup(NAMES, at, "here")
+
+
+@pytest.mark.parametrize("missing", S3)
+def test_s3_needs_an_explicit_endpoint_and_credentials(missing):
+    with pytest.raises(ConfigError, match=f"set {missing}$"):
+        open_store("s3://bucket/kv", {name: value for name, value in S3.items() if name != missing})
+
+
+@pytest.mark.parametrize("location", ["", "gs://bucket", "s3://"])
+def test_invalid_location_is_explained(location):
+    with pytest.raises(ConfigError, match="s3://BUCKET/PREFIX"):
+        open_store(location, S3)
