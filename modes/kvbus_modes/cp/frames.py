@@ -43,13 +43,16 @@ _SHORT_ANSWER = Struct("<QQ")
 _FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
 _BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 
+MAX_SCAN_PARTITIONS = 64
+"""The maximum number of partitions that a scan reads in one step. The node serves no other requests meanwhile."""
+
 WITH_TTL = b"life"
 """The marker in ``values`` with which a ``get`` requests the remaining TTLs."""
 
 Found: TypeAlias = tuple[int, list[bytes]]
 """The result of an operation: a revision and a list of values.
 
-A scan has no revision. Its number is 1 if the scan reached the end of the partition, and 0 if not.
+A scan has no revision. Its number counts the partitions whose end the scan has reached.
 """
 
 Answer: TypeAlias = Found | ClientError
@@ -65,6 +68,7 @@ class GroupRequest(NamedTuple):
     ids.
 
     A scan has one key, at which it starts. ``values`` holds the prefix, and ``expected`` holds the key limit as text.
+    ``ttl_ms`` is the number of following partitions that the scan may read too. Earlier versions read none of them.
     """
 
     kind: str

@@ -34,7 +34,7 @@ from kvbus_modes.cp.rebalancing.frames import read_transfer_request
 from kvbus_modes.cp.requests.calls import MODE, Calls, split_operations
 from kvbus_modes.cp.requests.dispatch import Requests
 from kvbus_modes.cp.requests.leader_reads import read_local
-from kvbus_modes.cp.requests.local_reads import LocalReads
+from kvbus_modes.cp.requests.local_reads import LocalReads, ReadIndex
 from kvbus_modes.cp.requests.pending import Reply, Request
 from kvbus_modes.cp.requests.put_batching import PutBatcher
 from kvbus_modes.cp.requests.scans import Scans
@@ -62,7 +62,14 @@ class CpMode(Mode):
         self._replicas = Replicas(context, self._committed, self._applied)
         self._requests = Requests(links, topology, self._replicas, self._new_batch)
         self._reads = LocalReads(context, self._replicas, self._calls, self._new_batch, self._dispatch)
-        self._scans = Scans(topology.raft_group_of, self._send_to_leader, self._read_stale, self._complete_scan)
+        self._scans = Scans(
+            topology.raft_group_of,
+            self._send_to_leader,
+            self._read_stale,
+            self._reads.confirm_scan,
+            self._read_confirmed,
+            self._complete_scan,
+        )
         self._put_batcher = PutBatcher()
         self._output = Output()
         self._exporter = CpExporter(context, self._replicas, self._requests, self._output)
@@ -364,6 +371,20 @@ class CpMode(Mode):
             self._replicas.corrupt.suspect(group_request.group)
             return None
         return answers
+
+    def _read_confirmed(self, group_request: GroupRequest, index: ReadIndex, now: float) -> list[Answer] | None:
+        """Serve a confirmed read from the local replica. Return None if the leader must serve it."""
+        number = group_request.group
+        # The replica may have moved away or lost data since the confirmation.
+        if not self._replicas.is_voter(number) or self._replicas.groups[number].log.applied < index.applied:
+            return None
+        wall_ms = index.wall_ms + int((now - index.at) * 1000)
+        answers, expired = read_local(self._context.engine, group_request, wall_ms)
+        if isinstance(answers[0], Corrupt):
+            self._replicas.corrupt.suspect(number)
+            return None
+        # The leader must remove an expired value before it is reported as absent.
+        return None if expired else answers
 
     def _send_to_leader(self, group_request: GroupRequest, reply: Reply, now: float, out: Effects) -> None:
         self._requests.begin(group_request, reply, now, self._output, out, from_peer=False)

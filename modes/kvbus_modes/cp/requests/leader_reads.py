@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from struct import pack
 
-from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES
+from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import Corrupt, CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus_modes.cp.frames import WITH_TTL, Answer, GroupRequest
+from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 
 _SCAN_BYTES = 1 << 20
@@ -32,32 +32,34 @@ def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[lis
                     if record and values:
                         values.append(_remaining_ttl(record, wall_ms))
             return [*found], expired
-        limit = int(request.expected[0] or b"1")
-        return [_scan(engine, request.keys[0], request.values[0] or b"", limit, wall_ms, expired)], expired
+        return [_scan(engine, request, wall_ms, expired)], expired
     except CorruptionError as error:
         return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
 
 
-def _scan(
-    engine: Engine, start: bytes, prefix: bytes, limit: int, wall_ms: int, expired: list[bytes]
-) -> tuple[int, list[bytes]]:
-    """Scan from ``start``. Return whether the partition is exhausted, and a flat list of keys, values and TTLs.
+def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:
+    """Scan consecutive partitions. Return how many are exhausted, and a flat list of keys, values and TTLs.
 
     A TTL is the remaining time in ms as a u64, or empty if the value never expires.
     """
-    first = start[:ENGINE_HEAD_BYTES] + prefix
+    start, prefix, limit = request.keys[0], request.values[0] or b"", int(request.expected[0] or b"1")
+    head, partitions = start[:ENGINE_HEAD_BYTES], min(1 + request.ttl_ms, MAX_SCAN_PARTITIONS)
     found: list[bytes] = []
     size = 0
-    for key, record in engine.scan(max(start, first), min(first + AFTER_ALL, start[:ENGINE_HEAD_BYTES] + AFTER_KEYS)):
-        _, values = read_record(record, wall_ms)
-        if not values:
-            expired.append(key)
-            continue
-        if len(found) == 3 * limit or size > _SCAN_BYTES:
-            return 0, found
-        found += [key, values[0], _remaining_ttl(record, wall_ms)]
-        size += len(key) + len(values[0])
-    return 1, found
+    for exhausted in range(partitions):
+        if exhausted:
+            head = after_partition(head)
+        first = head + prefix
+        for key, record in engine.scan(max(start, first), min(first + AFTER_ALL, head + AFTER_KEYS)):
+            _, values = read_record(record, wall_ms)
+            if not values:
+                expired.append(key)
+                continue
+            if len(found) == 3 * limit or size > _SCAN_BYTES:
+                return exhausted, found
+            found += [key, values[0], _remaining_ttl(record, wall_ms)]
+            size += len(key) + len(values[0])
+    return partitions, found
 
 
 def _remaining_ttl(record: bytes, wall_ms: int) -> bytes:

@@ -1,10 +1,11 @@
-"""Linearizable gets from the local replica, whether it is the leader or a follower.
+"""Linearizable gets and scans from the local replica, whether it is the leader or a follower.
 
 In a group of up to three replicas, the leader and any other replica form a majority. If both are in the same term after
 a read has arrived, no later leader was elected before the read. The leader's commit index then covers every
 acknowledged write. To confirm a read, a follower therefore asks its leader for the term and the commit index, and a
 leader asks its followers for their terms. The local replica serves the read once it has applied its log up to the
-leader's commit index. Gets that arrive together share one round trip, even if they belong to different groups.
+leader's commit index. Gets that arrive together share one round trip, even if they belong to different groups. So do
+the groups of one page of a scan.
 
 Reads that cannot take this path fall back to the leader, like writes (see :mod:`.dispatch`).
 
@@ -13,9 +14,10 @@ Source: Ongaro's thesis, 6.4 (ReadIndex); PEER_PROTOCOL.md, "CP frames".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from struct import pack, unpack
+from typing import NamedTuple
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
@@ -37,14 +39,31 @@ LeaderFallback = Callable[[RequestColumns, float, float, Effects], None]
 """Called with gets that cannot be served locally, their arrival time, and the current time."""
 
 
+class ReadIndex(NamedTuple):
+    """The index that a replica must have applied to serve a read, and the leader's clock at the time ``at``."""
+
+    applied: int
+    wall_ms: int
+    at: float
+
+
+OnConfirmed = Callable[[dict[int, ReadIndex | None], float, Effects], None]
+"""Called with the read index of some groups, or with None for a group that must be read through its leader."""
+
+
+class _Scan(NamedTuple):
+    deadline_ms: int
+    on_confirmed: OnConfirmed
+
+
 @dataclass(slots=True)
-class _Gets:
-    """Gets in ``groups`` that any one of ``peers`` can confirm.
+class _Read:
+    """Gets or a scan in ``groups`` that any one of ``peers`` can confirm. A scan has no ``keys``.
 
     After the confirmation, ``indexes`` holds each group's read index, and ``wall_ms`` holds the leader's clock.
     """
 
-    columns: RequestColumns
+    request: RequestColumns | _Scan
     keys: Sequence[bytes]
     groups: list[int]
     peers: tuple[NodeIndex, ...]
@@ -54,11 +73,11 @@ class _Gets:
 
 
 class LocalReads:
-    """Serves gets from the local replicas with ReadIndex.
+    """Serves gets and confirms scans on the local replicas with ReadIndex.
 
     Attributes:
-        awaiting_confirmation: The gets that are waiting for a peer's response.
-        confirmed: The gets that are waiting for the local replica to catch up.
+        awaiting_confirmation: The reads that are waiting for a peer's response.
+        confirmed: The reads that are waiting for the local replica to catch up.
         capable_peers: A bitmask of the peers that have announced READ_INDEX support on their current link.
     """
 
@@ -73,13 +92,13 @@ class LocalReads:
         self._topology, self._links = context.topology, context.links
         self._replicas, self._calls = replicas, calls
         self._new_batch, self._fall_back = new_batch, fall_back
-        self.awaiting_confirmation: dict[int, _Gets] = {}
-        self.confirmed: list[_Gets] = []
+        self.awaiting_confirmation: dict[int, _Read] = {}
+        self.confirmed: list[_Read] = []
         self.capable_peers = 0
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
         """Start a batch of gets. ``keys`` holds their engine keys."""
-        usable = 0 if self._replicas.leader_transfer.is_witness else self.capable_peers & self._links.reachable()
+        usable = self._usable_peers()
         shares: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
         for number, places in by_group(keys, self._topology.raft_group_of).items():
             groups, chosen = shares.setdefault(self._confirmers(number, usable), ([], []))
@@ -92,11 +111,30 @@ class LocalReads:
             if not peers:
                 self._fall_back(part, now, now, out)
                 continue
-            batch = self._new_batch()
-            self.awaiting_confirmation[batch] = _Gets(part, part_keys, groups, peers, now)
-            frame = self._frame(frames.READ_INDEX, batch, groups)
-            for peer in peers:
-                out.send_peer(peer, frame)
+            self._request_confirmation(_Read(part, part_keys, groups, peers, now), out)
+
+    def confirm_scan(
+        self, groups: Iterable[int], deadline_ms: int, on_confirmed: OnConfirmed, now: float, out: Effects
+    ) -> list[int]:
+        """Start confirming a read of ``groups``, and return those that ``on_confirmed`` will report later."""
+        usable = self._usable_peers()
+        shares: dict[tuple[NodeIndex, ...], list[int]] = {}
+        for number in groups:
+            if peers := self._confirmers(number, usable):
+                shares.setdefault(peers, []).append(number)
+        for peers, numbers in shares.items():
+            self._request_confirmation(_Read(_Scan(deadline_ms, on_confirmed), (), numbers, peers, now), out)
+        return [number for numbers in shares.values() for number in numbers]
+
+    def _usable_peers(self) -> int:
+        return 0 if self._replicas.leader_transfer.is_witness else self.capable_peers & self._links.reachable()
+
+    def _request_confirmation(self, read: _Read, out: Effects) -> None:
+        batch = self._new_batch()
+        self.awaiting_confirmation[batch] = read
+        frame = self._frame(frames.READ_INDEX, batch, read.groups)
+        for peer in read.peers:
+            out.send_peer(peer, frame)
 
     def _confirmers(self, number: int, usable: int) -> tuple[NodeIndex, ...]:
         """Return the peers in the bitmask ``usable`` that can each confirm a local read."""
@@ -124,20 +162,20 @@ class LocalReads:
         Raises:
             PeerProtocolError: The response does not match the requested groups.
         """
-        gets = self.awaiting_confirmation.get(head.batch)
-        if gets is None or peer not in gets.peers:
+        read = self.awaiting_confirmation.get(head.batch)
+        if read is None or peer not in read.peers:
             return
         reply = _numbers(payload)
-        if len(reply) != 1 + 2 * len(gets.groups):
-            raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(gets.groups)} requested groups")
+        if len(reply) != 1 + 2 * len(read.groups):
+            raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(read.groups)} requested groups")
         del self.awaiting_confirmation[head.batch]
         if head.epoch == self._topology.epoch:
-            gets.indexes = list(map(self._read_index, gets.groups, reply[1::2], reply[2::2]))
-        if gets.indexes and all(gets.indexes):
-            gets.wall_ms = reply[0] if reply[2] else self._replicas.wall_ms
-            self.confirmed.append(gets)
+            read.indexes = list(map(self._read_index, read.groups, reply[1::2], reply[2::2]))
+        if read.indexes and all(read.indexes):
+            read.wall_ms = reply[0] if reply[2] else self._replicas.wall_ms
+            self.confirmed.append(read)
         else:
-            self._fall_back(gets.columns, gets.begun, now, out)
+            self._use_leader(read, now, out)
 
     def _read_index(self, number: int, term: int, commit: int) -> int:
         """Return a group's read index from a peer's term and commit index, or 0 if they do not confirm the read."""
@@ -152,57 +190,69 @@ class LocalReads:
         return commit or own_commit
 
     def finish(self, now: float, output: Output, out: Effects) -> None:
-        """Serve the confirmed gets, except those whose entries are not durable on this node yet."""
+        """Serve the confirmed reads, except those whose entries are not durable on this node yet."""
         confirmed, self.confirmed = self.confirmed, []
-        for gets in confirmed:
-            self._finish(gets, now, output, out)
+        for read in confirmed:
+            self._finish(read, now, output, out)
 
-    def _finish(self, gets: _Gets, now: float, output: Output, out: Effects) -> None:
-        for number, index in zip(gets.groups, gets.indexes, strict=True):
+    def _finish(self, read: _Read, now: float, output: Output, out: Effects) -> None:
+        for number, index in zip(read.groups, read.indexes, strict=True):
             group = self._replicas.groups.get(number)
             if group is not None and group.log.is_whole:
                 if group.log.applied >= index:
                     continue
                 if group.log.durable < index:
-                    self.confirmed.append(gets)
+                    self.confirmed.append(read)
                     return
                 self._replicas.apply(group, now, output, out)
                 if group.log.applied >= index:
                     continue
-            self._fall_back(gets.columns, gets.begun, now, out)
+            self._use_leader(read, now, out)
             return
-        self._read(gets, now, out)
+        self._read(read, now, out)
 
-    def _read(self, gets: _Gets, now: float, out: Effects) -> None:
-        try:
-            records = self._replicas.engine.multi_get(gets.keys)
-        except CorruptionError:
-            for number in gets.groups:
-                self._replicas.corrupt.suspect(number)
-            self._fall_back(gets.columns, gets.begun, now, out)
+    def _use_leader(self, read: _Read, now: float, out: Effects) -> None:
+        if isinstance(read.request, _Scan):
+            read.request.on_confirmed(dict.fromkeys(read.groups), now, out)
+        else:
+            self._fall_back(read.request, read.begun, now, out)
+
+    def _read(self, read: _Read, now: float, out: Effects) -> None:
+        if isinstance(read.request, _Scan):
+            indexes = [ReadIndex(index, read.wall_ms, now) for index in read.indexes]
+            read.request.on_confirmed(dict(zip(read.groups, indexes, strict=True)), now, out)
             return
-        found = [read_record(record, gets.wall_ms) for record in records]
+        try:
+            records = self._replicas.engine.multi_get(read.keys)
+        except CorruptionError:
+            for number in read.groups:
+                self._replicas.corrupt.suspect(number)
+            self._use_leader(read, now, out)
+            return
+        found = [read_record(record, read.wall_ms) for record in records]
         if found.count((0, [])) > records.count(None):
             # The leader must remove an expired value before it is reported as absent.
-            self._fall_back(gets.columns, gets.begun, now, out)
+            self._use_leader(read, now, out)
         else:
-            self._calls.succeed(gets.columns, found, now - gets.begun, out)
+            self._calls.succeed(read.request, found, now - read.begun, out)
 
     def sweep(self, now: float, out: Effects, *, everything: bool = False) -> None:
-        """Send gets that have waited too long to the leader instead.
+        """Send reads that have waited too long to the leader instead.
 
-        If ``everything`` is True, all waiting gets are sent to the leader. The caller sets it when the links or the
+        If ``everything`` is True, all waiting reads are sent to the leader. The caller sets it when the links or the
         members have changed, or when a log append has failed.
         """
 
-        def stays(gets: _Gets) -> bool:
-            seconds = min(_FALLBACK_SECONDS, gets.columns.options.deadline_ms * DEADLINE_SHARE / 1000)
-            if everything or now >= gets.begun + seconds:
-                self._fall_back(gets.columns, gets.begun, now, out)
+        def stays(read: _Read) -> bool:
+            request = read.request
+            deadline_ms = request.deadline_ms if isinstance(request, _Scan) else request.options.deadline_ms
+            seconds = min(_FALLBACK_SECONDS, deadline_ms * DEADLINE_SHARE / 1000)
+            if everything or now >= read.begun + seconds:
+                self._use_leader(read, now, out)
                 return False
             return True
 
-        self.awaiting_confirmation = {batch: gets for batch, gets in self.awaiting_confirmation.items() if stays(gets)}
+        self.awaiting_confirmation = {batch: read for batch, read in self.awaiting_confirmation.items() if stays(read)}
         self.confirmed = list(filter(stays, self.confirmed))
 
     def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:

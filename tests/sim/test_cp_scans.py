@@ -1,0 +1,95 @@
+"""A CP scan needs few round trips, and it returns every write that was acknowledged before it began."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from kvbus.plugins import mode_plugin
+from kvbus_modes.cp import frames
+from kvbus_modes.cp.requests import dispatch, leader_reads
+from tests.sim.test_cp_fast_paths import one_group
+from tests.sim.world import World
+
+KEYS = sorted(b"in/%d" % number for number in range(200))
+
+
+def loaded(nodes):
+    """Return a cluster with 16 partitions in 8 groups."""
+    world = World(nodes, plugin=mode_plugin("cp"))
+    world.time.run(5)
+    world.send_together(0, [{"op": "put", "key": key, "value": key} for key in (*KEYS, b"a", b"z")])
+    world.time.run(2)
+    return world
+
+
+def scan(world, node, **fields):
+    keys, cursor = [], {}
+    while True:
+        page = world.ask(node, "scan", prefix=b"in/", **cursor, **fields)
+        assert len(page["keys"]) <= fields.get("limit", 1000)
+        keys += page["keys"]
+        if page["cursor"] is None:
+            return sorted(keys)
+        cursor = {"cursor": page["cursor"]}
+
+
+def count_frames(world):
+    counts = Counter()
+    world.network.tap = lambda way, sent: counts.update(frame[0] for frame in sent)
+    return counts
+
+
+def test_scan_of_local_replicas_is_confirmed_in_one_round_trip():
+    world = loaded(3)
+    counts = count_frames(world)
+    assert scan(world, 0) == KEYS
+    assert counts[frames.FORWARD] == 0
+    # Each peer confirms the groups that it leads, and the groups that the scanning node leads.
+    assert 0 < counts[frames.READ_INDEX] <= 4
+
+
+def test_scan_sends_one_request_for_each_group_without_a_local_replica():
+    world = loaded(6)
+    scan(world, 0)
+    counts = count_frames(world)
+    assert scan(world, 0) == KEYS
+    assert counts[frames.FORWARD] == 8 - len(world.nodes[0].modes["cp"].groups) > 0
+
+
+@pytest.mark.parametrize("limit", [1, 7, 13, 200])
+def test_pages_return_each_key_once(limit):
+    assert scan(loaded(6), 0, limit=limit) == KEYS
+
+
+def test_scan_works_with_leaders_that_read_one_partition_per_request(monkeypatch):
+    def read_as_earlier_version(engine, request, wall_ms):
+        return leader_reads.read_local(engine, request._replace(ttl_ms=0), wall_ms)
+
+    monkeypatch.setattr(dispatch, "read_local", read_as_earlier_version)
+    assert scan(loaded(6), 0, limit=7) == KEYS
+
+
+def test_lagging_follower_returns_the_latest_write():
+    world, (leader, behind, _) = one_group()
+    world.network.silence(leader, behind)
+    assert world.ask(leader, "put", key=b"k", value=b"new")["ok"]
+    world.network.cut.clear()
+    assert world.ask(behind, "scan", with_values=True)["values"] == [[b"new"]]
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_isolated_replica_serves_no_scan(role):
+    world, nodes = one_group()
+    isolated = nodes.pop(role)
+    world.network.silence(isolated, *nodes)
+    assert not world.ask(isolated, "scan")["ok"]
+
+
+def test_follower_does_not_return_an_expired_key():
+    world, (leader, follower, _) = one_group()
+    assert world.ask(leader, "put", key=b"brief", value=b"v", ttl_ms=20)["ok"]
+    assert b"brief" in world.ask(follower, "scan")["keys"]
+    world.time.run(0.021)
+    assert world.ask(follower, "scan")["keys"] == [b"k"]
