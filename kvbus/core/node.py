@@ -423,7 +423,9 @@ class Node:
                 self._membership.request_change(call, request.fields, tick.now)
                 out.wake(tick.now)
                 return
-            if call.op == WATCH and self._relay is not None and "member" in request.fields:
+            if call.op == WATCH and "member" in request.fields:
+                if self._relay is None:
+                    raise Unsupported("a mode uses the frame kinds of the watch relay; change that mode's frame_kinds")
                 self._relay.forward(request, tick.now, out)
                 return
             if call.op == WATCH and self._watches is not None:

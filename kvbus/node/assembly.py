@@ -25,6 +25,7 @@ from kvbus.core.topology.membership import Membership
 from kvbus.core.topology.paxos import Paxos, PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.core.watch.handler import Watches
+from kvbus.core.watch.relay import RELAY_KINDS
 from kvbus.errors import CorruptionError
 from kvbus.node.identity import NodeIdentity
 from kvbus.node.served_modes import ServedModes
@@ -138,6 +139,15 @@ def _context(
         is_filling=identity.filling,
         is_copy=identity.copy_of > 0,
     )
+
+
+def _relay(context: ModeContext, gate: FeatureGate, served: ServedModes) -> WatchRelay | None:
+    """Return the watch relay, unless a mode uses its frame kinds. Such a mode may predate the relay, and keeps them."""
+    for kind, mode in served.frame_modes.items():
+        if bytes([kind]) in RELAY_KINDS:
+            logger.warning("%s, so this node relays no watches; change its frame_kinds", served.frame_conflict(mode))
+            return None
+    return WatchRelay(context, gate, Intake(served.served, context.limits))
 
 
 def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes: Iterable[str]) -> Hello:
@@ -273,7 +283,7 @@ def assemble(
         ),
         held=held,
         watches=_watches(context, served),
-        relay=WatchRelay(context, gate, Intake(served.served, config.limits)),
+        relay=_relay(context, gate, served),
         serves_digests=config.faults_enabled,
     )
     return Assembly(

@@ -12,6 +12,9 @@ from kvbus.plugins import capabilities_of
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import ServedKeyspace
 
+_RESERVED_FRAME_KINDS = range(0x30, 0x40)
+"""The peer frame kinds of membership changes and the watch relay, and those that are kept for future use."""
+
 
 class ServedModes:
     """The modes that a node runs and the keyspaces that they serve.
@@ -89,9 +92,13 @@ class ServedModes:
         return self.modes[keyspace.mode].leaders() if self.capabilities[keyspace.mode].uses_raft_groups else None
 
     def frame_conflict(self, mode: str) -> str | None:
-        """Return a running mode that uses one of the peer frame kinds of ``mode``, if there is one."""
-        users = [self.frame_modes.get(kind, mode) for kind in self._find_mode(mode).frame_kinds]
-        return next((user for user in users if user != mode), None)
+        """Describe why ``mode`` cannot have its peer frame kinds, or return None if they are free."""
+        kinds = self._find_mode(mode).frame_kinds
+        if any(kind in _RESERVED_FRAME_KINDS for kind in kinds):
+            return f"mode {mode} uses reserved peer frame kinds (0x30 to 0x3f)"
+        users = [self.frame_modes.get(kind, mode) for kind in kinds]
+        other = next((user for user in users if user != mode), None)
+        return None if other is None else f"modes {mode} and {other} use the same peer frame kinds"
 
     def _create(self, name: str, plugin: ModePlugin) -> None:
         self.capabilities[name] = capabilities_of(plugin)

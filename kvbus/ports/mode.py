@@ -232,7 +232,7 @@ class ModePlugin(Protocol):
 
     @property
     def frame_kinds(self) -> range:
-        """The peer frame kinds that belong to this mode."""
+        """The peer frame kinds that belong to this mode. The node reserves 0x30 to 0x3f for its own frames."""
         ...
 
     @property

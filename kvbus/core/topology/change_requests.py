@@ -51,7 +51,7 @@ class ChangeRequests:
         keyspaces: The keyspaces that this node currently serves.
         links: The node's links, which show the members that are running.
         installed: The capabilities of the modes that this node has, by name.
-        frame_conflict: Returns a running mode that uses the same peer frame kinds as the given mode, or None.
+        frame_conflict: Describes why the given mode cannot have its peer frame kinds, or returns None if it can.
     """
 
     def __init__(
@@ -247,8 +247,8 @@ class ChangeRequests:
         if mode not in BUILT_IN and (is_leaving or document.moves or changes.pending_moves(document)):
             # A mode that does not support rebalancing would stall it forever.
             raise Unsupported(f"the first keyspace of mode {mode} cannot be added during rebalancing; retry afterwards")
-        if other := self._frame_conflict(mode):
-            raise Unsupported(f"modes {mode} and {other} use the same peer frame kinds; change frame_kinds in {mode}")
+        if conflict := self._frame_conflict(mode):
+            raise Unsupported(f"{conflict}; change frame_kinds in {mode}")
         if self._installed[mode].uses_raft_groups:
             if other := self.raft_mode(document):
                 raise BadRequest(f"a cluster can have only one mode with Raft groups; use mode {other}")
