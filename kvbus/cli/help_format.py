@@ -18,7 +18,8 @@ _PLACEHOLDERS = {
     "<path>": "PATH",
     **dict.fromkeys(("<int>", "<float>", "<int range>", "<float range>"), "N"),
 }
-_LINE_BREAK = re.compile(r"(?<!\n)\n(?!\n)")
+_LINE_BREAK = re.compile(r"(?<!\n)\n(?![\n ])")
+"""A line break inside a paragraph. An indented line is an example, and keeps its line break."""
 
 
 class PlainCommand(TyperCommand):

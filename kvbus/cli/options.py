@@ -80,6 +80,12 @@ ContextOption = Annotated[
         "--ctx", metavar="HEX", help="Causal context from an earlier get. Only the versions it covers are replaced."
     ),
 ]
+DeleteContextOption = Annotated[
+    str | None,
+    typer.Option(
+        "--ctx", metavar="HEX", help="Causal context from an earlier get. Only the versions it covers are deleted."
+    ),
+]
 TtlOption = Annotated[
     int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Expire the value after this many milliseconds.")
 ]

@@ -54,9 +54,9 @@ def check_history(
 
     A history is a file of JSON lines, with times in seconds:
 
-    {"kvbus_history": 1}
-    {"client": 1, "op": "put", "key": "cart", "value": "beer", "start": 0.1, "end": 0.2, "outcome": "ok"}
-    {"client": 2, "op": "get", "key": "cart", "found": ["beer"], "start": 0.3, "end": 0.4, "outcome": "ok"}
+      {"kvbus_history": 1}
+      {"client": 1, "op": "put", "key": "cart", "value": "beer", "start": 0.1, "end": 0.2, "outcome": "ok"}
+      {"client": 2, "op": "get", "key": "cart", "found": ["beer"], "start": 0.3, "end": 0.4, "outcome": "ok"}
 
     Exits with status 0 if the history passes, and with status 1 if it fails or the result is undecided.
     """
