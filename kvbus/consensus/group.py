@@ -16,7 +16,8 @@ The replica follows these rules:
 
 - Votes, vote requests and AppendEntries responses are sent only after the state that they report is durable.
   AppendEntries requests are sent immediately.
-- A committed entry is applied only after it is durable in this replica's own log.
+- A committed entry is applied even if this replica's own copy is not durable yet. A majority has the entry, and the
+  record of its application follows the entry in the same commit log.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). It is promoted when an entry that was
   appended after its start is committed and is in its log.
@@ -162,6 +163,7 @@ class Group:
         # Beyond the durable index, the log may again hold overwritten entries that were never committed.
         self.commit = min(self.commit, self.log.durable)
         self.log.reload()
+        self.commit = max(self.commit, self.log.applied)
         # Followers may have an entry that the leader has lost. The leader steps down, because it could otherwise append
         # a different entry with the same index and term.
         if self._peers or self.lead is None or self.log.last < self.lead.start:
@@ -199,8 +201,9 @@ class Group:
 
     @property
     def applicable(self) -> int:
-        """The highest index that is both committed and locally durable, and can therefore be applied."""
-        return self.commit if self.commit < self.log.durable else self.log.durable
+        """The highest index that is committed and is in this replica's log, and can therefore be applied."""
+        log = self.log
+        return min(self.commit, log.last) if log.is_whole else 0
 
     def applied(self, out: Output) -> None:
         """Release the confirmed reads whose read index has been applied. Call this after applying entries."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn
+from kvbus.ports.background_sync import BackgroundSync
 from kvbus.ports.engine import Engine
 
 Durable = Callable[[bool, float, Effects], None]
@@ -14,6 +15,19 @@ Durable = Callable[[bool, float, Effects], None]
 
 The first argument is False if the batch could not be appended to the log.
 """
+
+
+def may_drop_range(engine: Engine) -> bool:
+    """Return whether a step may call ``engine.drop_range`` now. If not, the caller must try again in a later step.
+
+    ``drop_range`` commits all queued batches. If that commit failed, the rest of the step would not notice the
+    rollback, so no batch may be in flight. On a busy node, that is only ever the case while commits block.
+    """
+    if engine.applied_lsn <= engine.durable_lsn:
+        return True
+    if isinstance(engine, BackgroundSync):
+        engine.request_blocking_commits()
+    return False
 
 
 class CommitWaiters:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from kvbus.core.commit_waiters import may_drop_range
 from kvbus.core.keyspace import key_range
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -32,20 +33,18 @@ class DroppedData:
             self._check_at = tick.now
         if tick.now < self._check_at or engine.read_only:
             return
-        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
-        # notified, so wait until nothing is queued.
-        if engine.applied_lsn > engine.durable_lsn:
+        # Look for records first, because waiting for ``drop_range`` makes the node's commits block.
+        left = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
+        if left and not may_drop_range(engine):
             out.wake(tick.now + _RETRY_SECONDS)
             return
         self._check_at = tick.now + _CHECK_SECONDS
-        for dropped in self._topology.state.dropped:
-            start, end = key_range(dropped.space)
-            if self._may_have_keys(start, end):
-                try:
-                    engine.drop_range(start, end)
-                except ReadOnly:
-                    return
-                out.trace("dropped_keyspace_removed", keyspace=dropped.name)
+        for dropped in left:
+            try:
+                engine.drop_range(*key_range(dropped.space))
+            except ReadOnly:
+                return
+            out.trace("dropped_keyspace_removed", keyspace=dropped.name)
 
     def _may_have_keys(self, start: bytes, end: bytes) -> bool:
         try:

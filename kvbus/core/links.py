@@ -9,6 +9,10 @@ silent  a response is outstanding, and      Frames are still sent, but requests 
         nothing has arrived for             Only a frame from the peer or a new link ends this state.
         ``silent_after`` seconds
 ======  ==================================  ===============================================================
+
+A peer whose disk has stalled keeps sending frames. A peer is therefore also silent if it has acknowledged no write for
+``silent_after`` seconds, until it acknowledges one or answers a probe. It answers a probe only after its own fsync.
+Reads prefer other replicas, but still wait for such a peer, because most reads do not need its disk.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ class PeerLink:
         "owed",
         "sent_bytes",
         "silent_at",
+        "stalled_at",
         "taken_bytes",
     )
 
@@ -49,6 +54,9 @@ class PeerLink:
         self.marks: deque[tuple[int, int]] = deque()
         # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
         self.silent_at = inf
+        # When the peer becomes silent unless it acknowledges a write first. It is inf if no write was sent since the
+        # last acknowledgement.
+        self.stalled_at = inf
         self.hedge_after = hedge_first_seconds
         self._samples: list[float] = []
         self._cursor = 0
@@ -129,7 +137,7 @@ class Links:
             self._was_accepted, self.rejected_reason = True, ""
         link.is_up = is_up
         link.owed = 0
-        link.silent_at = inf
+        link.silent_at = link.stalled_at = inf
         link.sent_bytes = link.taken_bytes = 0
         link.marks.clear()
         self._full &= ~(1 << peer)
@@ -155,6 +163,14 @@ class Links:
         """Return a bit mask of the reachable nodes that are not silent."""
         mask = self._up
         for peer, link in enumerate(self._links):
+            if now >= link.silent_at or now >= link.stalled_at:
+                mask &= ~(1 << peer)
+        return mask
+
+    def readable(self, now: float) -> int:
+        """Return a bit mask of the nodes that reads wait for: the responsive ones, and those with a stalled disk."""
+        mask = self._up
+        for peer, link in enumerate(self._links):
             if now >= link.silent_at:
                 mask &= ~(1 << peer)
         return mask
@@ -163,7 +179,8 @@ class Links:
         """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""
         if now < self.next_silence:
             return False
-        self.next_silence = min((link.silent_at for link in self._links if link.silent_at > now), default=inf)
+        times = (at for link in self._links for at in (link.silent_at, link.stalled_at) if at > now)
+        self.next_silence = min(times, default=inf)
         return True
 
     def writable(self) -> int:
@@ -181,6 +198,13 @@ class Links:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
             self._expect(link, now)
+
+    def expect_durable(self, peer: NodeIndex, now: float) -> None:
+        """Record that ``peer`` was sent a write. The peer becomes silent unless :meth:`took` is called in time."""
+        link = self._links[peer]
+        if link.stalled_at == inf:
+            link.stalled_at = now + self.silent_after
+            self.next_silence = min(self.next_silence, link.stalled_at)
 
     def wrote(self, peer: NodeIndex, size: int, batch: int) -> None:
         """Add the ``size`` bytes of ``batch`` to the backlog of ``peer``, whether or not a response is awaited."""
@@ -200,8 +224,9 @@ class Links:
             link.silent_at = inf
 
     def took(self, peer: NodeIndex, batch: int) -> None:
-        """Record that ``peer`` has processed all writes up to ``batch``. Batch ids increase."""
+        """Record that ``peer`` has finished storing all writes up to ``batch``. Batch ids increase."""
         link = self._links[peer]
+        link.stalled_at = inf
         marks = link.marks
         while marks and marks[0][0] <= batch:
             link.taken_bytes = marks.popleft()[1]

@@ -30,7 +30,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.membership import KINDS, Membership
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import Lsn, NodeIndex
 from kvbus.core.watch.handler import WATCH, Watches
 from kvbus.core.watch.relay import RELAY_KINDS, Relay
 from kvbus.errors import (
@@ -149,6 +149,8 @@ class Node:
         self._relay = relay
         self._exports = Exports(context, self.modes, self.capabilities)
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
+        # The newest LSN at the time when the modes had finished rebuilding.
+        self._rebuilt_lsn: Lsn | None = None
         self._gate = protocols.gate
         # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
         # version.
@@ -218,16 +220,22 @@ class Node:
             self._exports.step(tick, out)
         if not (self._readiness.is_address_confirmed or self.starting):
             self._readiness.confirm_address(tick.now)
-        out.filled = self._readiness.is_rebuilding and self._is_rebuilt()
+        out.filled = self._readiness.is_rebuilding and self._is_rebuilt_durably(tick)
         if out.filled:
-            self._readiness.is_rebuilding = False
+            self._readiness.is_rebuilding, self._rebuilt_lsn = False, None
 
     def _update_gate(self) -> None:
         if self._gate is not None:
             self._unsupported = self._gate.refused_operations()
 
-    def _is_rebuilt(self) -> bool:
-        return self._readiness.has_current_topology() and not self._mode_lacks_data()
+    def _is_rebuilt_durably(self, tick: Tick) -> bool:
+        """Return whether the rebuild is complete, and a power failure can no longer undo any part of it."""
+        if tick.append_failed or not self._readiness.has_current_topology() or self._mode_lacks_data():
+            self._rebuilt_lsn = None
+            return False
+        if self._rebuilt_lsn is None:
+            self._rebuilt_lsn = self.engine.applied_lsn
+        return self._rebuilt_lsn <= self.engine.durable_lsn
 
     def _update_keyspaces(self, tick: Tick, out: Effects) -> None:
         """Apply the keyspaces that were dropped, added or reconfigured after the cluster was created."""

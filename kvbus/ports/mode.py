@@ -185,6 +185,14 @@ class Mode(Protocol):
         return {}
 
     @property
+    def steps_during_commits(self) -> bool:
+        """Whether the mode can be stepped while an fsync is in flight. If not, every commit blocks the node.
+
+        Such a step can read batches that are not durable, and ``Tick.persisted`` may not cover the latest batch.
+        """
+        return False
+
+    @property
     def can_move(self) -> bool:
         """Whether the mode supports rebalancing. If it does, it must implement the next three methods."""
         return False

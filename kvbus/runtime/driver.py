@@ -1,8 +1,8 @@
 """The event loop of a node: drain the sockets, step the state machine, perform its effects, commit, step again.
 
 A *tick* is the input of one step: the current time and everything that was received in one iteration. The *effects* are
-the step's output, such as replies and messages to peers. All client writes in a tick share one append and one fsync of
-the commit log.
+the step's output, such as replies and messages to peers. The fsync of the commit log runs in a thread. The node keeps
+stepping meanwhile, and all writes of those steps share the next append and fsync.
 
 The file descriptors are edge-triggered, so after a wake-up the driver processes ticks until no input is left. One such
 series of ticks is a *turn*.
@@ -14,11 +14,12 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic, time
 
+from kvbus.core.group_commit import GroupCommit
 from kvbus.core.node import Node
 from kvbus.core.periods import next_period
 from kvbus.core.tick import Effects, Tick
-from kvbus.errors import ReadOnly
 from kvbus.ports.engine import Engine
+from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.memory import process_reclaimer
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
 
@@ -50,6 +51,8 @@ class Driver:
         self._node = node
         self._transport = transport
         self._engine = engine
+        self._syncer = SyncThread()
+        self._commits = GroupCommit(engine, node.modes, self._syncer)
         self._trace = trace
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
@@ -77,6 +80,7 @@ class Driver:
             self._loop.add_reader(descriptor, self._turn)
         for descriptor in self._transport.control_descriptors():
             self._loop.add_reader(descriptor, self._poll_links)
+        self._loop.add_reader(self._syncer.descriptor, self._on_sync_end)
         self._transport.set_wake_callback(self._set_timer)
         self._periodic_poll()
 
@@ -88,6 +92,12 @@ class Driver:
         for handle in (self._timer, self._poll_timer):
             if handle is not None:
                 handle.cancel()
+        self._loop.remove_reader(self._syncer.descriptor)
+        try:
+            self._commits.close()
+        except OSError as error:
+            self._fatal(error)
+        self._syncer.close()
 
     def run_job(self, job: str) -> None:
         """Run a periodic job by stepping the node with a tick that holds the job's name and any received gossip."""
@@ -136,34 +146,46 @@ class Driver:
         self._turn()
 
     def _step(self, tick: Tick, turn_ends: float = 0.0) -> None:
-        """Step the node, then commit and step again until no commit is pending.
+        """Step the node and start the commit that it requests. Step again for as long as commits finish promptly.
 
         Until ``turn_ends``, input that arrives during a commit is added to the next step.
         """
         self._turns += 1
-        out = Effects()
-        self._node.step(tick, out)
-        self._perform(out)
-        while out.commit:
-            done = self._commit()
-            if done.now < turn_ends and not self._throttle_seconds:
-                self._transport.receive(done)
+        commits = self._commits
+        while True:
+            if reason := commits.report(tick):
+                self._trace("read_only", {"reason": reason})
             out = Effects()
-            self._node.step(done, out)
+            self._node.step(tick, out)
             self._perform(out)
+            if out.commit and commits.must_block:
+                commits.commit()
+            elif out.commit or tick.persisted is not None:
+                commits.begin(is_requested=out.commit)
+            else:
+                return
+            if out.commit:
+                self._throttle_seconds = self._engine.rest_seconds
+            if not (commits.has_result() or self._syncer.wait_briefly()):
+                return
+            tick = Tick(monotonic(), int(time() * 1000))
+            if tick.now < turn_ends and not self._throttle_seconds:
+                self._transport.receive(tick)
 
-    def _commit(self) -> Tick:
-        failed = False
+    def _on_sync_end(self) -> None:
+        """Report a finished fsync to the node, unless a step has already done so."""
+        self._syncer.clear_signal()
         try:
-            self._engine.commit()
-        except ReadOnly as error:
-            failed = True
-            self._trace("read_only", {"reason": str(error)})
-        done = Tick(monotonic(), int(time() * 1000))
-        done.persisted = self._engine.durable_lsn
-        done.append_failed = failed
-        self._throttle_seconds = self._engine.rest_seconds
-        return done
+            if not self._commits.has_result():
+                # A maintenance job may have collected the fsync, and batches may have been queued behind it.
+                self._commits.begin(is_requested=False)
+                if not self._commits.has_result():
+                    return
+            self._step(Tick(monotonic(), int(time() * 1000)))
+        except Exception as error:
+            self._fatal(error)
+            return
+        self._turn()
 
     def _perform(self, out: Effects) -> None:
         transport = self._transport
@@ -253,7 +275,7 @@ class Driver:
         With ``sync = "interval"``, a later write normally triggers the fsync, but there may be no later write.
         """
         try:
-            self._engine.commit()
+            self._commits.poll()
         except Exception as error:
             self._fatal(error)
 

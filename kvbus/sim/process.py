@@ -4,13 +4,14 @@
 state       left by                          meaning
 ==========  ===============================  ==================================================================
 down        ``start``                        No process exists. The disk holds the surviving data.
-up          ``stop``, ``kill``, an error     Input triggers ticks. During a commit, input is buffered.
+up          ``stop``, ``kill``, an error     Input triggers ticks. A blocking commit buffers the input.
 paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered and the clocks keep running.
 stopping    the last reply, or 5 s           Drains requests, then closes the engine and saves the epoch lease.
 ==========  ===============================  ==================================================================
 
-A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. The *epoch
-lease* is version numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
+A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. As in a
+real node, the fsync normally runs in the background (see :mod:`kvbus.core.group_commit`). The *epoch lease* is version
+numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from math import inf
 from random import Random
 
 from kvbus.config.loader import NodeConfig
+from kvbus.core.group_commit import GroupCommit
 from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import STOP_JOB
@@ -38,6 +40,7 @@ from kvbus.sim.arrivals import Arrivals
 from kvbus.sim.clock import NodeClock
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import Connection
+from kvbus.sim.syncer import VirtualSyncer
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.trace import Trace
 from kvbus.sim.worker import InlineWorker
@@ -151,10 +154,14 @@ class Process:
             kept=directory.kept, save=directory.save_topology, find_mode=self._find_mode,
         )  # fmt: skip
         self.node = self.assembly.node
+        # The callbacks that wait for the end of an fsync.
+        self._disk_waits: list[Callable[[], None]] = []
+        self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
+        self._commits = GroupCommit(self.engine, self.node.modes, self.syncer)
         self.arrivals = Arrivals(self.assembly.intake)
         self._is_busy = self._commit_ended = self.is_paused = False
         self._wake_at, self._missed_wake = inf, False
-        # Actions that are deferred while a commit is in progress or the process is paused.
+        # Actions that are deferred while a blocking commit is in progress or the process is paused.
         self._waiting: list[Callable[[], object]] = []
         self._crash_in_commit: Callable[[], None] | None = None
         for job in self.assembly.jobs:
@@ -207,6 +214,13 @@ class Process:
     def is_read_only(self) -> bool:
         """Whether the process is up but rejects writes, because its disk is full or was full a moment ago."""
         return self._life is not None and self.engine.read_only
+
+    def set_sync_seconds(self, seconds: tuple[float, float]) -> None:
+        """Set the range of an fsync's duration. An fsync in flight ends within that range at the latest."""
+        self.sync_seconds = seconds
+        if self._life is not None:
+            for act in self._disk_waits:
+                self._schedule_sync_end(act)
 
     def pause(self) -> None:
         """Pause the process as SIGSTOP does."""
@@ -291,6 +305,50 @@ class Process:
         return Tick(*self.clock.read())
 
     def _step(self, tick: Tick) -> None:
+        """Step the node and start the commit that it requests, as the real driver does."""
+        commits = self._commits
+        try:
+            while True:
+                commits.report(tick)
+                out = self._step_once(tick)
+                if self._life is None:
+                    return
+                if out.commit and commits.must_block:
+                    self._is_busy = True
+                    self._after_sync(self._end_commit)
+                    return
+                if out.commit or tick.persisted is not None:
+                    commits.begin(is_requested=out.commit)
+                if not commits.has_result():
+                    return
+                tick = self._tick()
+        except OSError as error:
+            self._fail(error)
+
+    def _after_sync(self, act: Callable[[], None]) -> None:
+        """Run ``act`` after the duration of one fsync, or crash at that time if :meth:`fall_in_commit` was called."""
+        act = partial(self._crash_in_commit or act)
+        self._disk_waits.append(act)
+        self._schedule_sync_end(act)
+
+    def _schedule_sync_end(self, act: Callable[[], None]) -> None:
+        def end() -> None:
+            if act in self._disk_waits:
+                self._disk_waits.remove(act)
+                act()
+
+        self._after(self._rng.uniform(*self.sync_seconds), end)
+
+    def _on_sync_end(self) -> None:
+        self._between_steps(self._report_commits)
+
+    def _report_commits(self) -> None:
+        if not self._commits.has_result():
+            self._commits.begin(is_requested=False)
+        if self._commits.has_result():
+            self._step(self._tick())
+
+    def _step_once(self, tick: Tick) -> Effects:
         out = Effects()
         self.node.step(tick, out)
         self._trace.step(self.index, self._timeline.now, out)
@@ -312,12 +370,10 @@ class Process:
             self.remember_peers()
         for event, fields in out.traces:
             self._log_event(event, fields)
-        if out.commit:
-            self._is_busy = True
-            self._after(self._rng.uniform(*self.sync_seconds), self._crash_in_commit or self._end_commit)
         if out.wake_at is not None and out.wake_at < self._wake_at:
             self._wake_at = out.wake_at
             self._schedule_wake(out.wake_at)
+        return out
 
     def _schedule_wake(self, due: float) -> None:
         # Timers fire slightly late, so that rounding between the two clocks can never make them fire early.
@@ -343,16 +399,12 @@ class Process:
             self._commit_ended = True
             return
         self._commit_ended = self._is_busy = False
-        failed = False
         try:
-            self.engine.commit()
-        except ReadOnly:
-            failed = True
+            self._commits.commit()
         except OSError as error:
             self._fail(error)
             return
         done = self._tick()
-        done.persisted, done.append_failed = self.engine.durable_lsn, failed
         for refused in self.arrivals.hand_over(done):
             self._answer(refused)
         self._step(done)
@@ -382,7 +434,7 @@ class Process:
         self._after(job.every_seconds, again)
 
     def _between_steps(self, act: Callable[[], object]) -> None:
-        """Run ``act`` now, or defer it while a commit is in progress or the process is paused."""
+        """Run ``act`` now, or defer it while a blocking commit is in progress or the process is paused."""
         if self._is_busy or self.is_paused:
             self._waiting.append(act)
             return
@@ -410,7 +462,7 @@ class Process:
         """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
         # The worker's results may have triggered a commit. If the crash interrupted the worker, nothing else may run.
         is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
-        if self._is_busy and (steps := self._rng.randint(0, 3)) and not is_over:
+        if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not is_over:
             self.disk.break_off(steps, self.engine.commit)
 
     def _fail(self, error: OSError) -> None:

@@ -101,7 +101,7 @@ class FaultInjector:
         process = self._world.processes[name]
         process.run_clock_at(1.0)
         process.outlive_commits()
-        process.sync_seconds = process.usual_sync_seconds
+        process.set_sync_seconds(process.usual_sync_seconds)
         self._world.resume(name)
         _repair_disk(process)
 
@@ -239,7 +239,7 @@ class FaultInjector:
             process.disk.fail_sync = True
         elif kind == "slow_disk":
             seconds = cast("float", fault.params["seconds"])
-            process.sync_seconds = (seconds, seconds * 2) if seconds else process.usual_sync_seconds
+            process.set_sync_seconds((seconds, seconds * 2) if seconds else process.usual_sync_seconds)
         elif kind in ("flush", "compact", "kill_worker"):
             process.tidy(kind)
         else:

@@ -15,6 +15,8 @@ from kvbus.config.data_centres import Sites
 from kvbus.torture.plan import Fault, Plan, two_sites
 
 _QUIET_END_SECONDS = 1.0
+_STALL_SECONDS = 10.0
+"""The duration of an fsync on a stalled disk. It is so long that the fsync ends only when the fault is cleared."""
 
 
 class Nemesis:
@@ -105,7 +107,7 @@ class Nemesis:
             yield Fault(end, "run_clock", {"node": name, "rate": 1.0})
 
     def disks(self) -> Iterator[Fault]:
-        """Fill disks, slow them down, or make their fsyncs fail so that the node must exit.
+        """Fill disks, slow or stall them, or make their fsyncs fail so that the node must exit.
 
         After a full disk has space again, the node keeps running, is stopped cleanly or is killed.
 
@@ -117,7 +119,7 @@ class Nemesis:
             name = rng.choice(self._names)
             kind = rng.choice(["fill_disk", "break_disk", "slow_disk"])
             if kind == "slow_disk":
-                yield Fault(begin, kind, {"node": name, "seconds": rounded(rng.choice([0.005, 0.05, 0.4]))})
+                yield Fault(begin, kind, {"node": name, "seconds": rng.choice([0.005, 0.05, 0.4, _STALL_SECONDS])})
                 yield Fault(end, kind, {"node": name, "seconds": 0.0})
                 if rng.random() < 0.5:
                     middle = rounded((begin + end) / 2)
@@ -180,12 +182,15 @@ class Nemesis:
                     yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def blackouts(self) -> Iterator[Fault]:
-        """Slow some disks and cut the power of all nodes at once, so that no data survive in memory."""
+        """Slow or stall some disks and cut the power of all nodes at once, so that no data survive in memory."""
         rng = self._rng
         for begin, end in self._fault_periods(0.3, 2.0):
             for name in self._names:
-                yield Fault(begin, "slow_disk", {"node": name, "seconds": rng.choice([0.0, 0.05])})
+                seconds = rng.choice([0.0, 0.05, 0.05, _STALL_SECONDS])
+                yield Fault(begin, "slow_disk", {"node": name, "seconds": seconds})
                 yield Fault(end, "lose_power", {"node": name})
+                if seconds == _STALL_SECONDS:
+                    yield Fault(end, "slow_disk", {"node": name, "seconds": 0.0})
                 yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
     def swizzle(self) -> Iterator[Fault]:

@@ -199,6 +199,10 @@ class EngineState:
         begun = self._clock()
         with self.stopping_on_error():
             sync()
+        self.record_sync(begun)
+
+    def record_sync(self, begun: float) -> None:
+        """Record that an fsync, which started at ``begun``, has made all written batches durable."""
         self.synced_lsn = self.last_lsn
         self._synced_at = self._clock()
         self._last_sync_s = self._synced_at - begun

@@ -6,7 +6,7 @@ checks.
 
 from __future__ import annotations
 
-from tests.mutants import consensus, dead_owners, makers, moves, storage, strangers, swarm, watching
+from tests.mutants import consensus, dead_owners, makers, moves, slow_disks, storage, strangers, swarm, watching
 
 CATALOGUE = [
     *makers.MUTANTS,
@@ -16,5 +16,6 @@ CATALOGUE = [
     *consensus.MUTANTS,
     *moves.MUTANTS,
     *watching.MUTANTS,
+    *slow_disks.MUTANTS,
     *swarm.MUTANTS,
 ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +12,7 @@ from kvbus.core.types import Lsn, NodeIndex
 from kvbus.node import identity
 from kvbus.node.identity import IdentityFile, NodeIdentity
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.disk_file import MemoryFile
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.coordinator import write_batch
@@ -21,6 +22,7 @@ from kvbus_modes.ap.versions.context import Context, join_all
 from kvbus_modes.ap.versions.record import assemble, spans
 from kvbus_storage.log import commit_log
 from kvbus_storage.log import recovery as log_recovery
+from kvbus_storage.sync_queue import SyncQueue
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -56,6 +58,13 @@ def skipped_sync() -> None:
         self._synced_end = self._end
 
     replace_method(commit_log.CommitLog, "_sync_file", sync)
+    original = SyncQueue.submit
+
+    def submit(self: SyncQueue, fsync: Callable[[], None], done: Callable[[], None]) -> None:
+        is_commit = isinstance(getattr(fsync, "__self__", None), MemoryFile)
+        original(self, (lambda: None) if is_commit else fsync, done)
+
+    replace_method(SyncQueue, "submit", submit)
 
 
 def w_counted_wrong() -> None:

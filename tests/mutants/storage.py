@@ -22,16 +22,16 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 
 def manifest_edit_dropped() -> None:
     """Every third edit is not written to the manifest."""
-    original = Manifest.append
+    original = Manifest.write
     edits = 0
 
-    def append(self: Manifest, edit: VersionEdit) -> None:
+    def write(self: Manifest, edit: VersionEdit) -> None:
         nonlocal edits
         edits += 1
         if edits % 3:
             original(self, edit)
 
-    replace_method(Manifest, "append", append)
+    replace_method(Manifest, "write", write)
 
 
 def bloom_on_half_the_keys() -> None:

@@ -174,6 +174,11 @@ class CpMode(Mode):
         self._replicas.snapshots.exclude(keyspace)
 
     @property
+    def steps_during_commits(self) -> bool:
+        """Whether the mode can be stepped while an fsync is in flight."""
+        return True
+
+    @property
     def can_move(self) -> bool:
         """Whether partitions can move between nodes."""
         return True

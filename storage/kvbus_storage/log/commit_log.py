@@ -9,6 +9,8 @@ Invariants:
 - Any error other than a full disk stops the engine permanently.
 - A segment is fsynced before the next segment is created.
 - A recovered segment is never appended to.
+- While a background fsync of the log is in flight, batches are only queued. Every batch that has been written is
+  therefore durable by the time an append can fail.
 
 Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 
@@ -20,8 +22,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from errno import EFBIG
+from functools import partial
 
 from kvbus.core.types import Lsn
+from kvbus.errors import ReadOnly
+from kvbus.ports.background_sync import Rollback
 from kvbus.ports.disk import BLANK_NAME, AppendFile, Disk
 from kvbus_storage.disk_space import has_space, is_lack_of_space
 from kvbus_storage.engine_state import EngineState
@@ -35,8 +40,9 @@ from kvbus_storage.log.format import (
     segment_name,
 )
 from kvbus_storage.log.recovery import LogTail
-from kvbus_storage.log.segment_file import FILL_STEP_BYTES, begin_segment
+from kvbus_storage.log.segment_file import FILL_STEP_BYTES, begin_segment, create_segment
 from kvbus_storage.options import EngineOptions
+from kvbus_storage.sync_queue import SyncQueue
 
 _EARLY_WRITEBACK_BYTES = 64 << 10
 """The smallest commit for which it pays to start writeback before the fsync."""
@@ -47,6 +53,9 @@ class CommitLog(EngineState):
 
     ``segment`` is the number of the newest segment. A *spare* is a recycled, zeroed file that is prepared for the next
     segment. ``makes_spares`` is true if preparing spares would save time.
+
+    ``syncs`` holds the background fsyncs. ``is_rotating`` is true until the segment that one of them starts is durable.
+    ``rollback`` is the first failed append since the field was last cleared.
     """
 
     __slots__ = (
@@ -63,8 +72,12 @@ class CommitLog(EngineState):
         "_payloads",
         "_synced_end",
         "_undos",
+        "is_rotating",
         "makes_spares",
+        "queued_bytes",
+        "rollback",
         "segment",
+        "syncs",
     )
 
     def __init__(
@@ -97,6 +110,10 @@ class CommitLog(EngineState):
         self.makes_spares = options.sync == "batch"
         self._has_spare = False
         self._is_closed = False
+        self.syncs = SyncQueue(self)
+        self.is_rotating = False
+        self.rollback: Rollback | None = None
+        self.queued_bytes = 0
 
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
         """Queue one record and return its LSN.
@@ -107,6 +124,7 @@ class CommitLog(EngineState):
         self._kinds.append(kind)
         self._payloads.append(payload)
         self._undos.append(undo)
+        self.queued_bytes += RECORD_HEAD_BYTES + len(payload)
         self.applied_lsn = Lsn(self.applied_lsn + 1)
         return self.applied_lsn
 
@@ -122,6 +140,7 @@ class CommitLog(EngineState):
         """
         if not self.running:
             self.raise_not_running()
+        self.syncs.drain()
         size_bytes, votes = 0, False
         if self._payloads:
             votes = self._options.sync != "batch" and not RAFT_KINDS.isdisjoint(self._kinds)
@@ -137,6 +156,35 @@ class CommitLog(EngineState):
         if is_due:
             self.sync()
         return self.durable_lsn
+
+    def begin_commit(self) -> int:
+        """Write all queued records, start their fsync in the background, and return the number of bytes written.
+
+        No fsync of the log may be in flight. If no segment is open, this call only starts one, and the records stay
+        queued. On a full disk, the records are rolled back and ``rollback`` is set.
+
+        Raises:
+            OSError: A write failed. This is fatal.
+        """
+        if not self._payloads:
+            self.probe_free_space(self._has_space)
+            return 0
+        if self._file is None:
+            if not self._open_next_in_background():
+                self._roll_back(is_too_large=False)
+            return 0
+        try:
+            size_bytes = self._write_queued()
+        except ReadOnly:
+            return 0
+        self.syncs.submit(self._file.sync, partial(self._on_synced, self._clock()))
+        return size_bytes
+
+    def _on_synced(self, begun: float) -> None:
+        self._synced_end = self._end
+        self.record_sync(begun)
+        if self.is_rotating:
+            self._switch_segment()
 
     def _write_queued(self) -> int:
         """Write all queued records and return the number of bytes written."""
@@ -180,6 +228,7 @@ class CommitLog(EngineState):
         self._failed_batches += len(self._payloads)
         self._clear_queue()
         self.applied_lsn = self.last_lsn
+        self.rollback = self.rollback or Rollback(self.durable_lsn, str(self.read_only_error()))
         if is_too_large and self.has_records:
             # This segment has reached the file size limit. Mark it as full, so that writes move to a new one.
             self._carried_bytes = -self._options.segment_bytes
@@ -196,6 +245,7 @@ class CommitLog(EngineState):
         self._kinds.clear()
         self._payloads.clear()
         self._undos.clear()
+        self.queued_bytes = 0
 
     def sync(self) -> None:
         """Fsync all written records, regardless of the durability setting.
@@ -203,6 +253,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: The fsync failed. This is fatal.
         """
+        self.syncs.drain()
         if self.last_lsn > self.synced_lsn:
             self.sync_with(self._sync_file)
 
@@ -253,11 +304,51 @@ class CommitLog(EngineState):
         Raises:
             ReadOnly, OSError: See :meth:`commit`.
         """
+        self.syncs.drain()
         before, before_lsn = self.segment_bytes, self.last_lsn
         self.commit()
         self.sync()
         self._carried_bytes += self.segment_bytes - before
         self._first_lsn = Lsn(self._first_lsn + self.last_lsn - before_lsn)
+
+    def queue_carried_over(self, queue: Callable[[], object]) -> None:
+        """Call ``queue``, which queues copies of records, and exempt the copies from the limits of the open segment."""
+        before, before_lsn = self.queued_bytes, self.applied_lsn
+        queue()
+        self._carried_bytes += self.queued_bytes - before
+        self._first_lsn = Lsn(self._first_lsn + self.applied_lsn - before_lsn)
+
+    def begin_rotation(self) -> tuple[int, int]:
+        """Rotate like :meth:`rotate`, but with all fsyncs in the background. ``is_rotating`` is true until they end."""
+        closed = self.segment, self._end
+        self._carried_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
+        self.is_rotating = True
+        if self.synced_lsn == self.last_lsn:
+            self._switch_segment()
+        return closed
+
+    def _switch_segment(self) -> None:
+        self.release(keeps_fill=True)
+        self._open_next_in_background()
+
+    def _open_next_in_background(self) -> bool:
+        """Create the next segment and start its fsync. Return False if the disk is full."""
+        header = SegmentHeader(self.segment + 1, self._end, self.last_lsn)
+        has_spare, self._has_spare, self.is_rotating = self._has_spare, False, False
+        try:
+            file, sync = create_segment(self._disk, header, has_spare=has_spare, fill_step_bytes=FILL_STEP_BYTES)
+        except OSError as error:
+            self.handle_write_error(error)
+            self._discard_spare()
+            return False
+        self._opened_at = self._clock()
+        self._file, self.segment, self.is_rotating = file, header.segment, True
+        self._end = self._synced_end = HEADER_BYTES
+        self.syncs.submit(sync, self._end_rotation)
+        return True
+
+    def _end_rotation(self) -> None:
+        self.is_rotating = False
 
     def rotate(self) -> tuple[int, int]:
         """Close the open segment, open the next one, and return the closed segment's number and end offset.
@@ -333,6 +424,7 @@ class CommitLog(EngineState):
         self.release()
 
     def _sync_to_end(self) -> None:
+        self.syncs.drain()
         with self.stopping_on_error():
             self._sync_file()
         self.synced_lsn = self.last_lsn

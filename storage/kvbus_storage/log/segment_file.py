@@ -10,7 +10,8 @@ Source: FORMATS.md, "Segment header".
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from errno import EEXIST
 
 from kvbus.errors import CorruptionError
@@ -34,19 +35,37 @@ def begin_segment(disk: Disk, header: SegmentHeader, *, has_spare: bool, fill_st
     Raises:
         OSError: The segment was not created. If the disk was full, a later attempt may succeed.
     """
-    name = segment_name(header.segment)
-    file, is_named = _next_file(disk, name, has_spare, fill_step_bytes)
-    try:
+    file, sync = create_segment(disk, header, has_spare=has_spare, fill_step_bytes=fill_step_bytes)
+    with _removed_on_error(disk, header, file):
+        sync()
+    return file
+
+
+def create_segment(
+    disk: Disk, header: SegmentHeader, *, has_spare: bool, fill_step_bytes: int
+) -> tuple[AppendFile, Callable[[], None]]:
+    """Create a segment like :func:`begin_segment`, but return the file with the function that makes it durable."""
+    file, is_named = _next_file(disk, segment_name(header.segment), has_spare, fill_step_bytes)
+    with _removed_on_error(disk, header, file):
         file.append(encode_header(header))
+
+    def sync() -> None:
         file.sync()
         if not is_named:
             disk.sync_folder()
+
+    return file, sync
+
+
+@contextmanager
+def _removed_on_error(disk: Disk, header: SegmentHeader, file: AppendFile) -> Generator[None, None, None]:
+    try:
+        yield
     except OSError:
         file.close()
         # A file with a partial header would block the retry after a full disk.
-        disk.remove(name)
+        disk.remove(segment_name(header.segment))
         raise
-    return file
 
 
 def _next_file(disk: Disk, name: str, has_spare: bool, fill_step_bytes: int) -> tuple[AppendFile, bool]:

@@ -18,6 +18,7 @@ from kvbus_storage.format_error import FormatError
 from kvbus_storage.lsm.levels import Levels
 from kvbus_storage.lsm.manifest import Manifest, apply_all, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
+from kvbus_storage.sync_queue import SyncQueue
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number
 from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_placeholder
@@ -36,6 +37,9 @@ class Catalog:
 
     ``base`` is the oldest live log segment, and ``flushed_lsn`` is the newest LSN in the tables. ``applied`` maps each
     Raft group to the index of the last entry whose writes are in the tables.
+
+    If ``syncs`` is set, edits are fsynced in the background. ``is_syncing`` is true until the last edit is durable, and
+    no obsolete file may be deleted during that time.
     """
 
     def __init__(self, disk: Disk, cache: BlockCache, manifest: int, whole: VersionEdit) -> None:
@@ -44,6 +48,8 @@ class Catalog:
         self._number = manifest
         self._manifest: Manifest | None = None
         self._roll_at_bytes = _MANIFEST_BYTES
+        self.syncs: SyncQueue | None = None
+        self.is_syncing = False
         assert whole.base is not None
         assert whole.flushed_lsn is not None
         self.base = whole.base
@@ -132,6 +138,7 @@ class Catalog:
         Raises:
             OSError: The disk is full or has failed. A later call can delete the remaining files.
         """
+        self.wait_for_sync()
         known = {table.number for table in self.levels.tables()}.union(self._pinned_tables)
         leftovers = [number for number in _table_numbers(self._disk) if number not in known]
         if self.damaged:
@@ -140,6 +147,15 @@ class Catalog:
         for number in leftovers:
             logger.info("%s is a leftover; removed", table_name(number))
         remove_files(self._disk, [table_name(number) for number in leftovers])
+
+    def wait_for_sync(self) -> None:
+        """Block until the last edit is durable.
+
+        Raises:
+            OSError: An fsync failed. The engine has stopped.
+        """
+        if self.is_syncing and self.syncs is not None:
+            self.syncs.drain()
 
     def close(self) -> None:
         """Close all files."""
@@ -154,17 +170,27 @@ class Catalog:
         self.obsolete_files.append(table_name(number))
 
     def _write(self, edit: VersionEdit) -> None:
+        # Recovery accepts a torn edit only at the end of the manifest, so at most one edit may be unsynced.
+        self.wait_for_sync()
         if self._manifest is None or self._manifest.size_bytes >= self._roll_at_bytes:
             self._roll()
         manifest = self._manifest
         assert manifest is not None
         size_bytes = manifest.size_bytes
         try:
-            manifest.append(edit)
+            if self.syncs is None:
+                manifest.append(edit)
+            else:
+                manifest.write(edit)
+                self.is_syncing = True
+                self.syncs.submit(manifest.sync, self._on_synced)
         except OSError as error:
             if is_lack_of_space(error):
                 self._truncate_manifest(manifest, size_bytes)
             raise
+
+    def _on_synced(self) -> None:
+        self.is_syncing = False
 
     def _truncate_manifest(self, manifest: Manifest, size_bytes: int) -> None:
         try:

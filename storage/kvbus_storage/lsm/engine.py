@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from math import inf
 from time import monotonic
 
 from kvbus.core.types import Lsn
+from kvbus.ports.background_sync import Rollback, Syncer
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import ReadPath
 from kvbus.ports.worker import Worker
@@ -38,6 +40,10 @@ from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.tombstone import REMOVED
 
 _LEAST_CACHE_BYTES = 1 << 20
+_MAX_QUEUED_BYTES = 8 << 20
+"""A commit blocks if this much data is queued behind a background fsync. This bounds memory while a disk stalls."""
+_BLOCKING_SECONDS = 3.0
+"""How long commits block after ``request_blocking_commits``. The requester retries at least once in this time."""
 _MAX_SEGMENTS = 32
 """A memtable is flushed when it spans more log segments than this. Every restart adds a segment, however small."""
 _LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
@@ -70,9 +76,12 @@ class LsmEngine(LoggedEngine[CommitLog]):
     """The LSM-tree implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_lsm` to create one."""
 
     __slots__ = (
+        "_blocks_until",
         "_cache",
         "_catalog",
+        "_clock",
         "_disk",
+        "_is_freeze_due",
         "_maintenance",
         "_memtables",
         "_on_full",
@@ -94,6 +103,9 @@ class LsmEngine(LoggedEngine[CommitLog]):
     ) -> None:
         self._disk = disk
         self._options = options
+        self._clock, self._blocks_until = clock, -inf
+        # Whether the next commit must freeze the active memtable, even if it is not full.
+        self._is_freeze_due = False
         self._memtables = recovered.memtables
         self._catalog = recovered.catalog
         self._cache = recovered.cache
@@ -172,10 +184,68 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         durable = self._log.commit(self._maintain_memory)
-        if self._log.is_segment_full or self._memtables.active.memory_bytes >= self._options.memtable_bytes:
-            self._freeze()
+        if self._must_freeze:
+            self._freeze(self._log.rotate)
             self._on_full()
         return durable
+
+    def use_syncer(self, syncer: Syncer | None) -> bool:
+        """Run later fsyncs through ``syncer``, and return whether that is possible.
+
+        It is possible only with ``sync = "batch"``. With the other settings, a batch counts as durable as soon as it is
+        written, so a Raft vote would be sent before its fsync.
+        """
+        syncs = self._log.syncs
+        syncs.drain()
+        is_used = syncer is not None and self._options.sync == "batch"
+        syncs.syncer = syncer if is_used else None
+        self._catalog.syncs = syncs if is_used else None
+        self._maintenance.begin_commit = self.begin_commit if is_used else None
+        return is_used
+
+    def begin_commit(self, *, is_idle: bool = False) -> None:
+        """Write the queued batches and start their fsync, unless an fsync is in flight."""
+        log = self._log
+        if not log.running:
+            log.raise_not_running()
+        if log.syncs.is_busy:
+            return
+        self._maintenance.proceed()
+        size_bytes = log.begin_commit()
+        if size_bytes or is_idle:
+            self._maintain_memory(size_bytes)
+        if self._must_freeze and not log.queued_bytes:
+            self._freeze(log.begin_rotation)
+            self._maintenance.flush_next()
+
+    def end_sync(self) -> None:
+        """Collect the result of the fsync that has ended."""
+        self._log.syncs.finish_first()
+
+    def take_rollback(self) -> Rollback | None:
+        """Return the first failed append since the previous call."""
+        rollback, self._log.rollback = self._log.rollback, None
+        return rollback
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether an fsync is in flight."""
+        return self._log.syncs.is_busy
+
+    @property
+    def needs_blocking_commit(self) -> bool:
+        """Whether too much data is queued behind an fsync, or blocking commits were requested."""
+        is_backlogged = self._log.queued_bytes > min(_MAX_QUEUED_BYTES, self._options.memtable_bytes)
+        return (is_backlogged and self.is_syncing) or self._clock() < self._blocks_until
+
+    def request_blocking_commits(self) -> None:
+        """Make commits block for a few seconds."""
+        self._blocks_until = self._clock() + _BLOCKING_SECONDS
+
+    @property
+    def _must_freeze(self) -> bool:
+        is_full = self._log.is_segment_full or self._memtables.active.memory_bytes >= self._options.memtable_bytes
+        return is_full or self._is_freeze_due
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
@@ -236,16 +306,30 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def flush_due(self) -> bool:
         """Commit, freeze the memtable if its segment is old, and return whether a flush was started."""
-        self.commit()
-        is_old = self._log.is_old(has_closed=bool(self._segments), removals=self._memtables.active.removals)
-        if is_old or len(self._segments) > _MAX_SEGMENTS:
-            self._freeze()
+        if self._log.syncs.syncer is None:
+            self.commit()
+            if self._is_old:
+                self._freeze(self._log.rotate)
+        else:
+            self._is_freeze_due = self._is_freeze_due or self._is_old
+            self.begin_commit(is_idle=True)
         return self._maintenance.flush_next()
+
+    @property
+    def _is_old(self) -> bool:
+        is_old = self._log.is_old(has_closed=bool(self._segments), removals=self._memtables.active.removals)
+        return is_old or len(self._segments) > _MAX_SEGMENTS
 
     def flush(self) -> None:
         """Commit, and schedule a flush of all memtables."""
-        self.commit()
-        self._freeze()
+        if self._log.syncs.syncer is None:
+            self.commit()
+            self._freeze(self._log.rotate)
+        else:
+            self._is_freeze_due = True
+            # The node may be in the middle of a step, where its queued batches must not be rolled back.
+            if not self._log.queued_bytes:
+                self.begin_commit()
         self._maintenance.flush_next()
 
     def compact_due(self) -> bool:
@@ -278,7 +362,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             + self._row_cache.memory_bytes
             + self._cache.used_bytes
             + self._tables_memory(),
-            "frozen_memtables": len(waiting),
+            "frozen_memtables": len(waiting) + self._is_freeze_due,
             "tables": sum(len(run.tables) for run in levels.runs),
             "table_bytes": sum(run.size_bytes for run in levels.runs),
             "level0_depth": maintenance.depth,
@@ -308,13 +392,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
         finally:
             self._catalog.close()
 
-    def _freeze(self) -> None:
+    def _freeze(self, rotate: Callable[[], tuple[int, int]]) -> None:
         """Rotate the log segment and switch to a new memtable. No batches may be queued."""
+        self._is_freeze_due = False
         if self._log.has_records:
-            self._segments = (*self._segments, self._log.rotate())
+            self._segments = (*self._segments, rotate())
         elif self._segments and not self._log.segment_bytes:
             # Recovered segments are already closed, but they cannot be deleted until a newer segment exists.
-            self._log.rotate()
+            rotate()
         if self._segments:
             self._memtables.freeze(self._segments, self._log.last_lsn, self._raft.applied())
             self._segments = ()

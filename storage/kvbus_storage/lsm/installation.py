@@ -45,11 +45,22 @@ class Installer:
     def install(self, edit: VersionEdit) -> None:
         """Apply an edit. Then, if disk space allows, update the guards (the keys at which tables are split).
 
+        If the edit is fsynced in the background, the caller must call :meth:`update_guards` afterwards.
+
         Raises:
             CorruptionError: A new table cannot be read.
             OSError: The disk is full or has failed.
         """
         self._catalog.install(edit)
+        if not self._catalog.is_syncing:
+            self.update_guards()
+
+    def update_guards(self) -> None:
+        """Choose the guards for the current tables, and record them if they have changed and disk space allows.
+
+        Raises:
+            OSError: The disk has failed.
+        """
         guards = choose_guards(self._catalog.levels, self._options)
         if guards != list(self._catalog.levels.guards):
             try:

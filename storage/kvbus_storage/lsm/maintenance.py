@@ -5,6 +5,9 @@ The worker runs one job at a time, and flushes take priority over compactions::
     idle ──submit──▶ busy ──result──▶ append a manifest edit, then delete the old files ──▶ idle
                        └────error──▶ delete the partial output; the next poll retries
 
+If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
+starts only when the manifest edit is durable. :meth:`Maintenance.proceed` continues this work after each fsync.
+
 Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
@@ -83,6 +86,11 @@ class Maintenance:
         self.pace = Throttle(options, clock)
         self.drops: list[RangeTombstone] = []
         self._installer = Installer(options, log, catalog, self.pace)
+        # The handler of a finished job that waits for the fsyncs in flight, and the callback that starts a commit.
+        self._deferred: Callable[[], None] | None = None
+        self.begin_commit: Callable[[], None] | None = None
+        # The work that an fsync in flight has postponed: updating the guards, removing hidden tables, starting a job.
+        self._are_guards_due = self._is_removal_due = self._is_job_due = False
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = 0
         self.flush_seconds = self.compaction_seconds = 0.0
@@ -111,6 +119,21 @@ class Maintenance:
             return 0
         return sum(table.number in self._damaged for table in self._catalog.levels.tables())
 
+    def proceed(self) -> None:
+        """Continue the work that waited for background fsyncs. No fsync may be in flight."""
+        if self._are_guards_due:
+            self._are_guards_due, self._is_job_due = False, True
+            self._installer.attempt(self._installer.update_guards)
+        if self._is_removal_due:
+            self._is_removal_due = False
+            self._remove_hidden_tables()
+        if self._deferred is not None and not self._catalog.is_syncing:
+            deferred, self._deferred = self._deferred, None
+            deferred()
+        if self._is_job_due and not self._catalog.is_syncing:
+            self._is_job_due = False
+            self._start_next_job()
+
     def flush_next(self) -> bool:
         """Start flushing the oldest frozen memtable if the worker is idle, and return whether a flush started."""
         waiting = self._memtables.frozen
@@ -122,7 +145,7 @@ class Maintenance:
             # the next segment.
             return False
         task = FlushTask(disk=self._disk, segments=frozen.segments, output=self._output(frozen.lsn, level=0))
-        self._submit(flush, task, partial(self._on_flush_done, frozen))
+        self._submit(flush, task, partial(self._prepare_flush_install, frozen))
         return True
 
     def start_next_non_flush(self) -> bool:
@@ -166,6 +189,8 @@ class Maintenance:
             levels = levels.changed([(picked.to, 0, table)], ())
         if moves:
             if self._installer.attempt(partial(self._install, VersionEdit(added=list(moves.values())))) is not None:
+                return None
+            if self._catalog.is_syncing:
                 return None
             # Pick again, because the edit may have changed the guards (the keys at which tables are split).
             picked = self._picker.pick(self._catalog.levels, self._damaged, self.order)
@@ -249,6 +274,9 @@ class Maintenance:
 
     def _can_submit(self) -> bool:
         """Return whether the worker can accept a job."""
+        if self._catalog.is_syncing or self._log.is_rotating:
+            self._is_job_due = True
+            return False
         is_free = not self._installer.is_busy and self._log.running and self.pace.may_work()
         return is_free and self._installer.is_ready()
 
@@ -272,8 +300,36 @@ class Maintenance:
         self, job: Callable[[Argument], Result], task: Argument, done: Callable[[Result | Exception], None]
     ) -> None:
         self._submitted_at = self._clock()
-        self._worker.submit(job, task, done)
+        self._worker.submit(job, task, partial(self._on_job_done, done))
         self._installer.is_busy = True
+
+    def _on_job_done(self, done: Callable[[Result | Exception], None], outcome: Result | Exception) -> None:
+        if self.begin_commit is None or not self._log.running:
+            done(outcome)
+        else:
+            self._deferred = partial(done, outcome)
+            self.begin_commit()
+
+    def _prepare_flush_install(self, frozen: FrozenMemtable, outcome: Outcome) -> None:
+        """Install a flush, but first let a background commit make the log independent of the flushed segments.
+
+        That commit includes the Raft records that must be carried over, and all other queued batches. A queued batch
+        may be the reason why an old Raft record is not carried over.
+        """
+        is_installable = isinstance(outcome, (list, CorruptionError, FileNotFoundError))
+        if self.begin_commit is not None and self._log.running and is_installable:
+            self._log.queue_carried_over(partial(self._raft.leave_segments_before, frozen.segments[-1][0] + 1))
+            if self._log.queued_bytes:
+                self._deferred = partial(self._install_when_durable, frozen, outcome, self._log.applied_lsn)
+                return
+        self._on_flush_done(frozen, outcome)
+
+    def _install_when_durable(self, frozen: FrozenMemtable, outcome: Outcome, lsn: int) -> None:
+        # If the copies were rolled back, the installation queues them again and commits them itself.
+        if self._log.synced_lsn < min(lsn, self._log.applied_lsn):
+            self._deferred = partial(self._install_when_durable, frozen, outcome, lsn)
+        else:
+            self._on_flush_done(frozen, outcome)
 
     def _on_flush_done(self, frozen: FrozenMemtable, outcome: Outcome) -> None:
         self._installer.is_busy = False
@@ -345,6 +401,7 @@ class Maintenance:
             partial(self._install, VersionEdit(added=added, hidden=hidden_by(self.drops, outcome)))
         )
         if failure is None:
+            self._catalog.wait_for_sync()
             self._installer.attempt(lambda: remove_files(self._disk, ingestion.files))
         ingestion.done(failure)
         if failure is None:
@@ -401,10 +458,14 @@ class Maintenance:
 
     def _install(self, edit: VersionEdit) -> None:
         self._installer.install(edit)
+        self._are_guards_due = self._catalog.is_syncing
         self.update_throttle()
 
     def _remove_hidden_tables(self) -> None:
         """Remove tables whose keys are all deleted, except for those that a running compaction will remove."""
+        if self._catalog.is_syncing:
+            self._is_removal_due = True
+            return
         hidden = [table.number for table in self._catalog.levels.tables() if table.is_hidden]
         if free := [number for number in hidden if number not in self._busy_tables]:
             self._installer.attempt(lambda: self._install(VersionEdit(removed=free)))

@@ -58,7 +58,15 @@ class Manifest:
         Raises:
             OSError: The file's contents are unknown. The caller must not delete files or append further edits.
         """
+        self.write(edit)
+        self.sync()
+
+    def write(self, edit: VersionEdit) -> None:
+        """Append ``edit`` without an fsync. The caller must call :meth:`sync` before it appends another edit."""
         self._file.append(encode_record(self.number, self._file.offset, encode_edit(edit)))
+
+    def sync(self) -> None:
+        """Make the appended edit durable."""
         self._file.sync()
 
     def truncate(self, size_bytes: int) -> None:

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import sleep
+from types import SimpleNamespace
 from typing import cast
 
 from kvbus.core.node import Node
@@ -51,6 +52,8 @@ class EndlessTransport:
 class IdleEngine:
     """An engine with nothing to commit."""
 
+    durable_lsn = 0
+
     def commit(self) -> int:
         return 0
 
@@ -69,7 +72,7 @@ def readable() -> Iterator[int]:
 async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
     """Run the driver for some loop iterations and return the number of rounds that it made in each."""
     driver = Driver(
-        cast("Node", None),
+        cast("Node", SimpleNamespace(modes={})),
         cast("ZmqTransport", transport),
         cast("Engine", IdleEngine()),
         trace=lambda event, fields: None,

@@ -153,7 +153,8 @@ class Coordinator:
         """Yield the operations of each replica set with their quorum. Fail those whose quorum cannot be met."""
         # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
         links = self._links
-        alive, responsive = links.reachable() if is_read else links.writable(), links.responsive(now)
+        alive = links.reachable() if is_read else links.writable()
+        responsive = links.readable(now) if is_read else links.responsive(now)
         for located in self._locators[columns.keyspace].locate(columns):
             try:
                 required = self._resolve_quorum(is_read, columns.options, keyspace, located.replicas)

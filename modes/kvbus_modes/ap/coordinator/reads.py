@@ -50,10 +50,10 @@ class ReadBatch(Batch):
     """A quorum read in flight, with each replica's response and the time of the next hedged request.
 
     ``spare`` lists the replicas that have not been queried yet, with the best one last. ``asked_at`` holds the time at
-    which each replica was queried.
+    which each replica was queried. ``unsynced`` holds the local replica's response while it waits for the commit log.
     """
 
-    __slots__ = ("answers", "asked_at", "damaged", "hedge_at", "keys", "keyspace", "paths", "spare")
+    __slots__ = ("answers", "asked_at", "damaged", "hedge_at", "keys", "keyspace", "paths", "spare", "unsynced")
 
     def __init__(
         self, id: BatchId, located: Located, requirement: Requirement, now: float, *, keyspace: Keyspace
@@ -66,6 +66,7 @@ class ReadBatch(Batch):
         self.spare: list[NodeIndex] = []
         self.hedge_at = now
         self.damaged = 0
+        self.unsynced: Records | None = None
         # Maps each replica to the storage structures that it searched for the first key. Used only for ``explain``.
         self.paths: dict[NodeIndex, Mapping[str, object]] = {}
 
@@ -83,6 +84,20 @@ class ReadBatch(Batch):
             if column is not joined and column != joined:
                 joined = [merge_optional(a, b) for a, b in zip(joined, column, strict=False)]
         return joined
+
+    def lacks_local_versions(self) -> bool:
+        """Return whether the local replica is waiting to respond with versions that no other response has.
+
+        The reply then waits for the local disk. Successive reads through one replica therefore never go back in time,
+        and a watcher's read finds the write that this node has announced.
+        """
+        if self.unsynced is None or not self.answers:
+            return False
+        try:
+            pairs = zip(self.merged(), self.unsynced, strict=False)
+            return any(merge_optional(merged, local) != merged for merged, local in pairs)
+        except ValueError:
+            return True
 
     def add_response(self, node: NodeIndex, records: Records) -> bool:
         """Record the response of ``node``. Return False if it is not a valid response to the request."""
@@ -108,7 +123,7 @@ class ReadBatch(Batch):
     def retire(self, now: float) -> None:
         """Free everything except the set of nodes that have not responded yet."""
         super().retire(now)
-        self.keys, self.answers, self.spare = [], {}, []
+        self.keys, self.answers, self.spare, self.unsynced = [], {}, [], None
 
 
 Explain = Callable[["ReadBatch", Keyspace, Records, int], dict[str, object]]
@@ -253,7 +268,9 @@ class ReadCoordinator:
         node = batch.spare.pop()
         batch.awaited |= 1 << node
         batch.asked_at[node] = now
-        batch.hedge_at = round_up_to(now + self._links.hedge_after(node), SWEEP_SECONDS)
+        # While the local replica waits for its disk, its shorter hedging delay applies.
+        slowest = node if batch.unsynced is None else self._me
+        batch.hedge_at = round_up_to(now + self._links.hedge_after(slowest), SWEEP_SECONDS)
         if batch.spare:
             self._alarm.wake_by(batch.hedge_at)
         if node != self._me:
@@ -273,16 +290,18 @@ class ReadCoordinator:
         if damage:
             self._handle_unreadable(batch, node, records, damage)
             return
-        unsynced = self._replica.unsynced()
+        unsynced = self._replica.unsynced_keys.lsn_for(batch.keys)
         if unsynced is None:
             batch.mark_answered(node)
             batch.answers[node] = records
         else:
+            batch.unsynced = records
             self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, records, wall_ms))
 
     def _on_local_durable(
         self, batch: ReadBatch, records: Records, wall_ms: int, durable: bool, now: float, out: Effects
     ) -> None:
+        batch.unsynced = None
         if durable:
             if batch.mark_answered(self._me):
                 batch.answers[self._me] = records
@@ -292,9 +311,10 @@ class ReadCoordinator:
 
     def _check_quorum(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         if not batch.replied:
-            verdict = batch.quorum_state(self._links.responsive(now))
+            verdict = batch.quorum_state(self._links.readable(now))
             if verdict is QuorumState.MET:
-                self._complete(batch, now, wall_ms, out)
+                if batch.unsynced is None or not batch.lacks_local_versions():
+                    self._complete(batch, now, wall_ms, out)
             elif verdict is QuorumState.SHORT:
                 if batch.spare:
                     self._query_next(batch, now, wall_ms, out)
@@ -309,7 +329,9 @@ class ReadCoordinator:
                 self.open.pop(batch.id, None)
 
     def _quorum_missed(self, batch: ReadBatch, cause: str, now: float, wall_ms: int, out: Effects) -> None:
-        if batch.answered and not batch.requirement.demanded:
+        if batch.lacks_local_versions():
+            cause = "this node's disk has not synced the newest version"
+        elif batch.answered and not batch.requirement.demanded:
             self._complete(batch, now, wall_ms, out)
             return
         batch.replied = True

@@ -264,16 +264,19 @@ class ScanCoordinator:
             batch.damage = REBUILDING
             return
         self._work += found.work
-        unsynced = self._replica.unsynced()
+        unsynced = self._replica.unsynced_keys.lsn_for_range(batch.start, batch.end, request.prefix)
         if unsynced is None:
             batch.mark_answered(node)
             batch.answers[node] = found
         else:
-            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, found, wall_ms))
+            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, batch.id, found, wall_ms))
 
     def _on_local_durable(
-        self, batch: ScanBatch, found: Range, wall_ms: int, durable: bool, now: float, out: Effects
+        self, batch: ScanBatch, run: BatchId, found: Range, wall_ms: int, durable: bool, now: float, out: Effects
     ) -> None:
+        if run != batch.id or batch.queued:
+            # The run has ended without the local replica while the fsync was in flight.
+            return
         if durable and batch.mark_answered(self._me):
             batch.answers[self._me] = found
         elif not durable:
@@ -283,7 +286,7 @@ class ScanCoordinator:
     def _check_quorum(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Evaluate the current run's quorum, and then wait, query another replica, retry, fail or finish the run."""
         while not batch.replied:
-            verdict = batch.quorum_state(self._links.responsive(now))
+            verdict = batch.quorum_state(self._links.readable(now))
             if verdict is QuorumState.WAIT:
                 return
             if verdict is QuorumState.SHORT and batch.spare:

@@ -33,7 +33,7 @@ class FallbackSelector:
         for that owner to coordinate.
         """
         owners = located.replicas
-        responsive = self._links.responsive(now)
+        responsive = self._links.readable(now) if is_read else self._links.responsive(now)
         responsive_owners = owners.mask & responsive
         if is_read:
             count = len(owners.nodes)

@@ -229,6 +229,7 @@ class WriteCoordinator:
             if node != self._me and batch.awaited >> node & 1:
                 out.send_peer(node, relayed if relays >> node & 1 else frame)
                 self._links.sent(node, now, len(frame), batch.id)
+                self._links.expect_durable(node, now)
 
     def acknowledged(
         self,
@@ -330,7 +331,8 @@ class WriteCoordinator:
         anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer versions.
         """
         is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
-        possibly_newer = batch.awaited if is_contested else batch.awaited & self._replica.uncompared
+        peers = batch.awaited & ~(1 << self._me)
+        possibly_newer = peers if is_contested else peers & self._replica.uncompared
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 
     def _expire(self, batch: WriteBatch, now: float, out: Effects) -> None:
@@ -361,7 +363,7 @@ class WriteCoordinator:
         batch.replied = True
         if batch.kept:
             self._repeat_write(batch, now, out)
-        elif not (batch.awaited or batch.lost or batch.versions.again):
+        elif not (batch.awaited & ~(1 << self._me) or batch.lost or batch.versions.again):
             self._contested.remove(batch.versions.located.engine_keys)
         tokens = batch.versions.tokens
         self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))

@@ -13,6 +13,9 @@ An *exchange* uses these requests:
 
 The initiator drives the exchange, and it also sends WRITEs of the records that the responder lacks. The traffic is
 therefore proportional to the differences and not to the amount of data.
+
+A node may remove its own records, or finish a rebuild, because a comparison found them on both sides. Each side
+therefore waits until the records that it has compared are durable.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payloa
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest, Work
 from kvbus_modes.ap.repair.cross_dc_pairs import CrossDcPairs
+from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import DAMAGED, MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive, send_partition
 from kvbus_modes.ap.repair.rebuild import Rebuild
@@ -223,7 +227,7 @@ class AntiEntropy:
             partition, count, sums = frames.read_partition(frame)
             if partition >= self._topology.partitions:
                 raise PeerProtocolError(f"a BUCKETS request names partition {partition}, which does not exist")
-            return self._compare_buckets(keyspace, partition, count, sums)
+            return self._durably(self._compare_buckets(keyspace, partition, count, sums))
         if kind == frames.CHANGED:
             named = frames.read_numbers(frame[HEAD_BYTES:])
             if len(named) != 1 or named[0] >= self._topology.partitions:
@@ -232,12 +236,18 @@ class AntiEntropy:
         roots = frames.read_numbers(frame[HEAD_BYTES:])
         if len(roots) != len(self._shared[peer]):
             raise PeerProtocolError(f"received {len(roots)} roots for {len(self._shared[peer])} shared partitions")
-        return self._compare_roots(keyspace, self._shared[peer], roots)
+        return self._durably(self._compare_roots(keyspace, self._shared[peer], roots))
+
+    def _durably(self, comparison: Work) -> Work:
+        rollbacks = self._replica.rollbacks
+        response = yield from comparison
+        yield from until_durable(self._replica, rollbacks)
+        return response
 
     # ── initiator ──
 
     def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
-        is_whole, compared = True, list[bytes]()
+        is_whole, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
         for keyspace in list(self._keyspaces.values()):
             if self._replica.is_filling:
                 yield from self._filling.stream_from(peer, keyspace)
@@ -253,6 +263,7 @@ class AntiEntropy:
                     is_whole = False
         self._metrics.merkle_exchanges_total += 1
         if is_whole:
+            yield from until_durable(self._replica, rollbacks)
             self._filling.compared(peer, compared)
             self._replica.uncompared &= ~(1 << peer)
             yield PeerRequest(frames.EQUAL, 0, b"")
@@ -303,6 +314,11 @@ class AntiEntropy:
         Each round handles a subset of the buckets. The loop does not wait for the replicas to be equal, because that
         may never happen while the partition is being written.
         """
+        rollbacks = self._replica.rollbacks
+        yield from self._reconcile_in_rounds(keyspace, partition)
+        yield from until_durable(self._replica, rollbacks)
+
+    def _reconcile_in_rounds(self, keyspace: Keyspace, partition: int) -> Step:
         head = keyspace.engine_head(partition)
         for _ in range(_MAX_ROUNDS):
             tree = yield from self.trees.tree(head)

@@ -33,7 +33,9 @@ from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerRequest, Work
 from kvbus_modes.ap.repair.delivery_tracking import DeliveryTracker
+from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.peer_requests import send_if_durable
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import dead_since
 
@@ -158,7 +160,9 @@ class TombstoneCollector:
             record is None or (fingerprint(key, record) == expected and dead_since(record) <= latest)
             for (key, expected), record in zip(fingerprints.items(), records, strict=True)
         )
-        out.send_peer(peer, self._head(frames.ANSWER, head.batch) + agreed)
+        # A power failure could bring back an old value that an unsynced tombstone or purge has replaced.
+        answer = self._head(frames.ANSWER, head.batch) + agreed
+        self._replica.when_synced(partial(send_if_durable, peer, answer), tick.now, out)
 
     def status(self) -> dict[str, int]:
         """Return a named gauge for each member that is blocking the collection."""
@@ -206,12 +210,13 @@ class TombstoneCollector:
 
     def _first_round(self, heads: Sequence[tuple[bytes, float]], wall_ms: int) -> Work:
         found: Fingerprints = {}
-        epoch = self._epoch
+        epoch, rollbacks = self._epoch, self._replica.rollbacks
         for head, latest in heads:
             if self._is_sole_owner(head):
                 yield from self._update_trees([head])
             if len(found) < _MAX_KEYS:
                 yield from self._trees.read_with_expiry(head, partial(_choose, found, latest))
+        yield from until_durable(self._replica, rollbacks)
         agreed: Fingerprints = {}
         for part in _parts(found):
             agreed |= yield from self._ask(part)

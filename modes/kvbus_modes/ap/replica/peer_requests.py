@@ -66,7 +66,7 @@ class PeerRequestHandler:
             else:
                 self._replica.when_durable(lsn, acknowledge)
 
-    def read(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
+    def read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a READ, and mark corrupt records as unreadable.
 
         Raises:
@@ -87,9 +87,12 @@ class PeerRequestHandler:
         if self._replica.is_filling:
             flags |= frames.MOVES
         answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
-        self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
+        # A READ without keys is a probe. It waits for all writes, so that its response shows that the disk works.
+        self._respond(
+            peer, answer, self._replica.unsynced_keys.lsn_for(keys) if keys else self._replica.unsynced(), out
+        )
 
-    def scan(self, peer: NodeIndex, head: Head, frame: bytes, now: float, out: Effects) -> None:
+    def scan(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a SCAN with the records in its range, or report that the range is unreadable.
 
         Raises:
@@ -104,7 +107,13 @@ class PeerRequestHandler:
             found = UNREADABLE_RANGE
         flags = frames.EXHAUSTED if found.exhausted else frames.MOVES if is_moving else 0
         answer = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(found.keys, found.records)
-        self._replica.when_synced(partial(_send_if_durable, peer, answer), now, out)
+        self._respond(peer, answer, self._replica.unsynced_keys.lsn_for_range(start, end, prefix), out)
+
+    def _respond(self, peer: NodeIndex, answer: bytes, unsynced: Lsn | None, out: Effects) -> None:
+        if unsynced is None:
+            out.send_peer(peer, answer)
+        else:
+            self._replica.when_durable(unsynced, partial(send_if_durable, peer, answer))
 
     def _acknowledge(
         self,
@@ -129,6 +138,7 @@ class PeerRequestHandler:
         return pack_head(kind, space=0, batch=batch, epoch=self._ownership.epoch, flags=flags)
 
 
-def _send_if_durable(peer: NodeIndex, answer: bytes, durable: bool, now: float, out: Effects) -> None:
+def send_if_durable(peer: NodeIndex, answer: bytes, durable: bool, now: float, out: Effects) -> None:
+    """Send a response that has waited for the commit log, unless the data that it reflects was rolled back."""
     if durable:
         out.send_peer(peer, answer)

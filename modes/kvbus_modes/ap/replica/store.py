@@ -7,7 +7,7 @@ from itertools import islice
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
-from kvbus.core.commit_waiters import CommitWaiters
+from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
@@ -17,6 +17,7 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
+from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.overwrites import MANY, can_replace
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
@@ -62,6 +63,19 @@ class Replica:
         self.unsynced = waiters.unsynced
         self.when_durable = waiters.when_durable
         self.when_synced = waiters.when_synced
+        self.unsynced_keys = UnsyncedKeys(engine)
+        # The number of times that a failed log append has rolled back changes.
+        self.rollbacks = 0
+
+    def rolled_back(self) -> None:
+        """Discard the state that is derived from records, because a failed log append has rolled some of them back."""
+        self.rollbacks += 1
+        self.changes.forget_all()
+        self.unsynced_keys.clear()
+
+    def is_durable(self, lsn: Lsn) -> bool:
+        """Return whether the commit log is durable up to ``lsn``."""
+        return lsn <= self._engine.durable_lsn
 
     def timestamp(self, wall_ms: int) -> int:
         """Return the next hybrid logical clock value, with Unix ms in the high 48 bits and a counter in the low 16."""
@@ -86,6 +100,7 @@ class Replica:
         out.commit = True
         self.changes.note(keys, self.present(keys) if previous is None else previous)
         lsn = self._engine.apply(keys, records, payload, previous)
+        self.unsynced_keys.add(lsn, keys)
         if self._change_log.is_on:
             self._change_log.add(keys)
         return lsn
@@ -268,7 +283,8 @@ class Replica:
         """
         if present:
             # The engine is called first, because the Merkle trees must still include the records if it fails.
-            self._engine.purge(list(present))
+            keys = list(present)
+            self.unsynced_keys.add(self._engine.purge(keys), keys)
             self.changes.remove(present)
             note_removed(self._lease, present.values())
 
@@ -278,9 +294,7 @@ class Replica:
         Raises:
             ReadOnly: The disk is full. Nothing was removed.
         """
-        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
-        # notified, so wait until nothing is queued.
-        if self._engine.applied_lsn > self._engine.durable_lsn:
+        if not may_drop_range(self._engine):
             return False
         self._engine.drop_range(head, after_partition(head))
         self.changes.forget_all()

@@ -20,6 +20,7 @@ from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
+from kvbus.core.commit_waiters import may_drop_range
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
@@ -173,9 +174,7 @@ class CorruptReplicas:
     def _discard(self, group: Group, now: float, output: Output, out: Effects) -> bool:
         """Make the replica a learner without data, and return whether that was possible now."""
         engine, log = self._engine, group.log
-        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
-        # notified, so wait until nothing is queued.
-        if engine.read_only or engine.applied_lsn > engine.durable_lsn:
+        if engine.read_only or not may_drop_range(engine):
             return False
         out.commit = True
         try:

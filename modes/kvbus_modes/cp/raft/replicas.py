@@ -114,6 +114,9 @@ class Replicas:
             start=self._start,
             place=place,
         )
+        if self.engine.applied_lsn > self.engine.durable_lsn:
+            # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.
+            group.log.state_lsn = self.engine.applied_lsn
         with suppress(ReadOnly, CorruptionError):
             self.snapshots.recover(number)
         return group

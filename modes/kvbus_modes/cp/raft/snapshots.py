@@ -22,7 +22,7 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
-from kvbus.core.commit_waiters import CommitWaiters
+from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -289,9 +289,7 @@ class Snapshots:
         Raises:
             ReadOnly: the disk is full.
         """
-        # drop_range also commits all queued writes. If that commit failed, the code that queued them would not be
-        # notified, so wait until nothing is queued.
-        if self._engine.applied_lsn > self._engine.durable_lsn:
+        if not may_drop_range(self._engine):
             return False
         for head in self.key_prefixes(number):
             self._engine.drop_range(head, after_partition(head))

@@ -190,7 +190,7 @@ class LocalReads:
         return commit or own_commit
 
     def finish(self, now: float, output: Output, out: Effects) -> None:
-        """Serve the confirmed reads, except those whose entries are not durable on this node yet."""
+        """Serve the confirmed reads, except those whose entries this node cannot apply yet."""
         confirmed, self.confirmed = self.confirmed, []
         for read in confirmed:
             self._finish(read, now, output, out)
@@ -201,7 +201,7 @@ class LocalReads:
             if group is not None and group.log.is_whole:
                 if group.log.applied >= index:
                     continue
-                if group.log.durable < index:
+                if group.applicable < index:
                     self.confirmed.append(read)
                     return
                 self._replicas.apply(group, now, output, out)

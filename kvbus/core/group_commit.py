@@ -1,0 +1,92 @@
+"""Group commit: the link between a node's steps and its engine's commits, shared by the runtime and the simulator.
+
+At most one fsync of the log is in flight. The node keeps stepping meanwhile, and the writes of those steps share the
+next fsync. A commit blocks the node instead if the engine or one of the modes does not support this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvbus.core.tick import Tick
+from kvbus.errors import ReadOnly
+from kvbus.ports.background_sync import BackgroundSync, Rollback, Syncer
+from kvbus.ports.engine import Engine
+from kvbus.ports.mode import Mode
+
+
+class GroupCommit:
+    """Starts the commits that steps request, and reports their results in later ticks.
+
+    Every method may raise ``OSError``, which is fatal. ``modes`` is the node's own mapping, which may grow.
+    """
+
+    def __init__(self, engine: Engine, modes: Mapping[str, Mode], syncer: Syncer) -> None:
+        self._engine, self._modes, self._syncer = engine, modes, syncer
+        self._background = engine if isinstance(engine, BackgroundSync) and engine.use_syncer(syncer) else None
+        self._reported_lsn = engine.durable_lsn
+        # Whether the next tick must report a commit even if the durable LSN has not changed.
+        self._is_report_due = False
+        self._rollback: Rollback | None = None
+
+    def report(self, tick: Tick) -> str:
+        """Add the results of finished commits to ``tick``. Call this before every step.
+
+        Return the reason why an append failed, or an empty string.
+        """
+        if not self.has_result():
+            return ""
+        rollback, self._rollback, self._is_report_due = self._rollback, None, False
+        # A maintenance job may have reused the LSNs of rolled-back batches. The node must therefore learn of the
+        # rollback before it learns of any later durable LSN.
+        tick.persisted = self._reported_lsn = self._engine.durable_lsn if rollback is None else rollback.durable_lsn
+        tick.append_failed = rollback is not None
+        return "" if rollback is None else rollback.reason
+
+    def has_result(self) -> bool:
+        """Return whether there is a result to report, in which case the node needs a step."""
+        if (engine := self._background) is None:
+            return self._is_report_due
+        if self._syncer.has_ended:
+            engine.end_sync()
+            self._is_report_due = True
+        if (rollback := engine.take_rollback()) is not None:
+            self._rollback, self._is_report_due = self._rollback or rollback, True
+        return self._is_report_due or self._engine.durable_lsn != self._reported_lsn
+
+    @property
+    def must_block(self) -> bool:
+        """Whether a requested commit needs :meth:`commit` instead of :meth:`begin`."""
+        if self._background is None or self._background.needs_blocking_commit:
+            return True
+        # A mode that does not inherit from the ``Mode`` protocol may lack the attribute.
+        return not all(getattr(mode, "steps_during_commits", False) for mode in self._modes.values())
+
+    def commit(self) -> None:
+        """Commit all queued batches, and block until they are durable or rolled back."""
+        self._is_report_due = True
+        try:
+            self._engine.commit()
+        except ReadOnly as error:
+            if self._background is None:
+                self._rollback = Rollback(self._engine.durable_lsn, str(error))
+
+    def begin(self, *, is_requested: bool) -> None:
+        """Start the next fsync unless one is in flight. Call this after a step that requested or received a commit."""
+        if (engine := self._background) is not None:
+            engine.begin_commit()
+            if is_requested and not engine.is_syncing:
+                self._is_report_due = True
+
+    def poll(self) -> None:
+        """Let the engine do its periodic work, such as an fsync that is due or a check for free disk space."""
+        if self._background is None:
+            self._engine.commit()
+        else:
+            self._background.begin_commit(is_idle=True)
+
+    def close(self) -> None:
+        """Wait for the fsyncs in flight, and stop using the syncer."""
+        engine, self._background = self._background, None
+        if engine is not None:
+            engine.use_syncer(None)

@@ -1,0 +1,94 @@
+"""The thread that runs the engine's fsyncs, so that a slow disk does not block the event loop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from threading import Thread
+from time import monotonic
+
+_FAST_SECONDS = 0.002
+"""The longest time for which the event loop waits for an fsync, and only if the previous fsync was this fast."""
+
+
+class SyncThread:
+    """A :class:`~kvbus.ports.background_sync.Syncer`. The thread starts with the first fsync.
+
+    ``descriptor`` becomes readable when an fsync ends, unless :meth:`wait_briefly` reports that end.
+    """
+
+    def __init__(self) -> None:
+        self.descriptor, self._signal = os.pipe()
+        os.set_blocking(self.descriptor, False)
+        os.set_blocking(self._signal, False)
+        self._requests = SimpleQueue[Callable[[], None] | None]()
+        self._ends = SimpleQueue[None]()
+        self._thread: Thread | None = None
+        # The thread writes these two fields before it adds to ``_ends``.
+        self._error: Exception | None = None
+        self._last_seconds = 0.0
+        self._is_worth_waiting = self._is_awaited = False
+
+    def begin(self, sync: Callable[[], None]) -> None:
+        """Start ``sync`` in the thread."""
+        if self._thread is None:
+            self._thread = Thread(target=self._run, name="fsync", daemon=True)
+            self._thread.start()
+        self._is_worth_waiting = self._last_seconds < _FAST_SECONDS
+        self._requests.put(sync)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether :meth:`wait` would return immediately."""
+        return not self._ends.empty()
+
+    def wait(self) -> None:
+        """Block until the fsync has ended, and raise its error if it failed."""
+        self._ends.get()
+        self._is_worth_waiting = False
+        if self._error is not None:
+            raise self._error
+
+    def wait_briefly(self) -> bool:
+        """If the disk is fast, wait once for the fsync in flight. Return whether it has ended.
+
+        Waiting hands the interpreter lock to the thread at once, saves a wake-up of the event loop, and lets input
+        accumulate into larger batches. A disk that suddenly stalls costs only one bounded wait.
+        """
+        if not self._is_worth_waiting:
+            return False
+        self._is_worth_waiting, self._is_awaited = False, True
+        with suppress(Empty):
+            self._ends.put(self._ends.get(timeout=_FAST_SECONDS))
+        # The thread reads this flag after it has added to ``_ends``. It either signals, or the check below succeeds.
+        self._is_awaited = False
+        return self.has_ended
+
+    def clear_signal(self) -> None:
+        """Make ``descriptor`` unreadable again."""
+        with suppress(BlockingIOError):
+            os.read(self.descriptor, 4096)
+
+    def close(self) -> None:
+        """Stop the thread after the fsync in flight, and release the descriptors."""
+        if self._thread is not None:
+            self._requests.put(None)
+            self._thread.join()
+        os.close(self.descriptor)
+        os.close(self._signal)
+
+    def _run(self) -> None:
+        while (sync := self._requests.get()) is not None:
+            begun = monotonic()
+            try:
+                sync()
+            except Exception as error:
+                self._error = error
+            self._last_seconds = monotonic() - begun
+            self._ends.put(None)
+            if not self._is_awaited:
+                # A full pipe is already readable.
+                with suppress(BlockingIOError):
+                    os.write(self._signal, b"\0")

@@ -1,0 +1,64 @@
+"""The fsyncs that an engine runs in the background, one at a time and in order."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from kvbus.ports.background_sync import Syncer
+from kvbus_storage.engine_state import EngineState
+
+
+class SyncQueue:
+    """A queue of fsyncs. ``syncer`` is None while the engine performs its fsyncs itself.
+
+    Invariant: a file is not written, truncated, synced or closed while its fsync is in the queue. The kernel reports a
+    failed fsync to only one call, so a second call could succeed although data was lost.
+    """
+
+    __slots__ = ("_queue", "_state", "syncer")
+
+    def __init__(self, state: EngineState) -> None:
+        self._state = state
+        self.syncer: Syncer | None = None
+        # The first entry is in flight.
+        self._queue: deque[tuple[Callable[[], None], Callable[[], None]]] = deque()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an fsync is in flight."""
+        return bool(self._queue)
+
+    def submit(self, sync: Callable[[], None], done: Callable[[], None]) -> None:
+        """Queue ``sync``. ``done`` runs in the engine's thread after it has succeeded, and must not block."""
+        assert self.syncer is not None, "the engine has a syncer"
+        self._queue.append((sync, done))
+        if len(self._queue) == 1:
+            self.syncer.begin(sync)
+
+    def finish_first(self) -> None:
+        """Wait for the fsync in flight, and start the next one.
+
+        Raises:
+            OSError: The fsync failed. The engine has stopped.
+        """
+        assert self.syncer is not None, "the engine has a syncer"
+        _, done = self._queue.popleft()
+        try:
+            self.syncer.wait()
+        except OSError as error:
+            self._queue.clear()
+            self._state.stop(error)
+            raise
+        if self._queue:
+            self.syncer.begin(self._queue[0][0])
+        done()
+
+    def drain(self) -> None:
+        """Block until the queue is empty.
+
+        Raises:
+            OSError: An fsync failed. The engine has stopped.
+        """
+        while self._queue:
+            self.finish_first()
