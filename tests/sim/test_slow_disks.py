@@ -224,3 +224,14 @@ def test_a_node_stops_taking_input_when_too_much_data_waits_for_its_disk():
     recover(world, "n1")
     world.timeline.run(1)
     assert all(puts)
+
+
+def test_a_backup_does_not_export_ap_records_before_they_are_durable():
+    world = started("ap", nodes=1)
+    stall(world, "n1")
+    ask(world, "n1", op="put", key=b"k", value=b"1")
+    request = {"op": "admin.pin", "pin": b"p", "partitions": [0, 1, 2, 3]}
+    assert ask(world, "n1", 1.1, **request)[0].get("pending")
+    assert not ask(world, "n1", op="admin.export", pin=b"p", partition=0)[0]["ok"]
+    recover(world, "n1")
+    assert ask(world, "n1", **request)[0]["partitions"] == [0, 1, 2, 3]

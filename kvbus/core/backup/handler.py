@@ -64,6 +64,8 @@ class Exports:
     def step(self, tick: Tick, out: Effects) -> None:
         """Answer the requests that wait for a pin, read one slice of records, and release expired pins."""
         for pin_id, pin in list(self.pins.items()):
+            if pin.unsynced is not None:
+                self._check_durable(pin, tick)
             if pin.waiting is not None and (pin.prepared is not None or tick.now >= pin.waiting[1]):
                 _answer_waiting(pin, out)
             if pin.exporting is not None and tick.now >= self._next_slice_at:
@@ -118,6 +120,18 @@ class Exports:
         pin.keyspaces = {keyspace.name: keyspace}
         if self._capabilities[keyspace.mode].uses_raft_groups:
             pin.keyspaces = {name: each for name, each in self._context.keyspaces.items() if each.mode == keyspace.mode}
+        elif pin.snapshot.lsn > self._context.engine.durable_lsn:
+            # A Raft group applies only entries that a majority has on disk. Other records may still be lost.
+            pin.prepared, pin.unsynced = None, prepared
+
+    def _check_durable(self, pin: Pin, tick: Tick) -> None:
+        """Finish the preparation of a pin once the records in its snapshot are durable or have been rolled back."""
+        if pin.snapshot is None or tick.persisted is None:
+            return
+        if pin.snapshot.lsn <= tick.persisted:
+            pin.prepared, pin.unsynced = pin.unsynced, None
+        elif tick.append_failed:
+            pin.prepared, pin.unsynced = Prepared((), reason="the node's disk is full"), None
 
     def _export(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
         pin = self.pins.get(_pin_id(fields))

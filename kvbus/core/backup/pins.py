@@ -82,6 +82,7 @@ class Pin:
 
     Attributes:
         keyspaces: The keyspaces that the snapshot serves, with their settings at the time of the snapshot.
+        unsynced: The result of the preparation while it waits for the snapshot's records to become durable.
         waiting: The ``admin.pin`` request that waits for the preparation, and the time at which it is answered anyway.
         exporting: The ``admin.export`` request whose page ``reader`` is reading.
     """
@@ -89,6 +90,7 @@ class Pin:
     exporter: Exporter
     used_at: float
     prepared: Prepared | None = None
+    unsynced: Prepared | None = None
     snapshot: Snapshot | None = None
     keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     waiting: tuple[Call, float] | None = None
