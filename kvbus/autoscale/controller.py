@@ -24,8 +24,9 @@ _LINGER_SECONDS = 35.0
 
 
 class Cluster(Protocol):
-    """The cluster operations that the controller needs. :class:`kvbus.autoscale.view.ClusterMonitor`
-    implements them.
+    """The cluster operations that the controller needs.
+
+    :class:`kvbus.autoscale.view.ClusterMonitor` implements them.
     """
 
     def observe(self) -> View:
@@ -60,8 +61,8 @@ class Controller:
         self.cluster_name = ""
         self._history: deque[Sample] = deque()
         self._linger = linger
-        # These map node names to times: when a node that has yet to join was requested, and when the controller first
-        # saw that a former member had left.
+        # ``_requested_at`` maps each new node to the time at which the provider was asked to start it. ``_left_at``
+        # maps each former member to the time at which the controller first saw that it had left.
         self._requested_at: dict[str, float] = {}
         self._left_at: dict[str, float] = {}
 
@@ -105,7 +106,10 @@ class Controller:
             self._history.popleft()
 
     def _continue_changes(self, view: View, now: float) -> None:
-        """Continue the changes that any controller has begun: remove former members and start pending nodes."""
+        """Continue unfinished changes, even if an earlier controller began them.
+
+        Stop the nodes that have left the cluster, and start the requested nodes that have not joined yet.
+        """
         if self._is_dry:
             return
         self._left_at = {name: self._left_at.get(name, now) for name in self._provider.left(view)}

@@ -13,7 +13,10 @@ from dataclasses import dataclass
 from math import ceil
 
 SCALE_IN_THRESHOLD = 0.8
-"""A node is removed only if the others would then be at or below this fraction of the target. This avoids flapping."""
+"""A node is removed only if the load per node would then be at most this fraction of the target.
+
+The margin prevents the autoscaler from adding the node again right away.
+"""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -64,16 +67,16 @@ class Decision:
 
 
 def desired_nodes(rules: Rules, sample: Sample) -> float:
-    """Return the number of nodes that the cluster needs.
+    """Return the number of nodes that the cluster needs, which may be fractional.
 
-    One number of nodes would put the load exactly on its target, and another would do so for the disk usage. The result
-    is the larger number. An unknown load counts as 0.
+    This is the smallest number that keeps both the load and the disk usage at or below their targets. An unknown load
+    counts as 0.
     """
     return sample.nodes * max((sample.load or 0.0) / rules.target, sample.disk / rules.disk_target)
 
 
 def decide(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
-    """Decide the next step. ``history`` holds the samples of at least ``rules.window_seconds``, oldest first."""
+    """Decide the next step. ``history`` lists the samples, oldest first, and spans at least ``window_seconds``."""
     last = history[-1]
     if last.away:
         return Decision(0, "member away", f"{last.away}: scaling is suspended until all members are up")
@@ -131,5 +134,5 @@ def _true_since(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> f
 
 
 def _changed_at(history: Sequence[Sample]) -> float:
-    """Return when the membership last changed. If the samples show no change, assume one just before the first."""
+    """Return when the membership last changed. If the samples show no change, return the time of the first sample."""
     return _true_since(history, lambda each: not each.change and each.nodes == history[-1].nodes)

@@ -83,7 +83,7 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
 
 
 def disk_utilisation(stats: Mapping[str, int]) -> float:
-    """Return a node's data size divided by its data size plus free space. Other programs may share the disk."""
+    """Return the disk usage as data size / (data size + free space), which ignores other programs' files."""
     held = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
     return held / (held + (stats["disk_free_mib"] << 20)) if held and "disk_free_mib" in stats else 0.0
 

@@ -59,11 +59,23 @@ WriteQuorumOption = Annotated[
 ]
 ReadPrimariesOption = Annotated[
     int | None,
-    typer.Option("--pr", min=1, max=255, help="Like --r, but fallback nodes do not count.", rich_help_panel=_QUORUM),
+    typer.Option(
+        "--pr",
+        min=1,
+        max=255,
+        help="Like --r, but count only the key's owners, not their substitutes.",
+        rich_help_panel=_QUORUM,
+    ),
 ]
 WritePrimariesOption = Annotated[
     int | None,
-    typer.Option("--pw", min=1, max=255, help="Like --w, but fallback nodes do not count.", rich_help_panel=_QUORUM),
+    typer.Option(
+        "--pw",
+        min=1,
+        max=255,
+        help="Like --w, but count only the key's owners, not their substitutes.",
+        rich_help_panel=_QUORUM,
+    ),
 ]
 LevelOption = Annotated[
     str | None,
@@ -77,7 +89,9 @@ LevelOption = Annotated[
 ContextOption = Annotated[
     str | None,
     typer.Option(
-        "--ctx", metavar="HEX", help="Causal context from an earlier get. Only the versions it covers are replaced."
+        "--ctx",
+        metavar="HEX",
+        help="Causal context from an earlier get. Versions written since then are kept.",
     ),
 ]
 DeleteContextOption = Annotated[
@@ -96,7 +110,9 @@ ReceiptOption = Annotated[
     bool, typer.Option("--receipt", help="Show which replicas responded and the resulting guarantee.")
 ]
 StaleOption = Annotated[bool, typer.Option("--stale", help="Allow a stale read from any replica (CP keyspaces).")]
-DebugOption = Annotated[bool, typer.Option("--debug", help="Show the causal context and each write that it covers.")]
+DebugOption = Annotated[
+    bool, typer.Option("--debug", help="Show the causal context and the earlier writes that it records.")
+]
 EngineOption = Annotated[
     str,
     typer.Option(

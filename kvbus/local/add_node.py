@@ -22,7 +22,10 @@ from kvbus.local.toml_writer import toml_text
 from kvbus.system.shell_quoting import shell_word
 
 _LINGER_SECONDS = 2.0
-"""How long a decommissioned node keeps rejecting requests, so that clients notice before their connections close."""
+"""How long a decommissioned node keeps running before it is stopped.
+
+The node rejects requests during this time, so that clients learn that it has left before their connections close.
+"""
 
 
 def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
@@ -71,7 +74,7 @@ def remove_node(place: ClusterFolder, name: str) -> LocalNode:
         sleep(_LINGER_SECONDS)
     node.stop()
     with place.locked():
-        # The last node stays in the list, which must not be empty.
+        # If this is the last node, keep it in the list as stopped, because the list must not be empty.
         place.write([each for each in place.nodes() if each.name != name] or [replace(node, pid=None)])
     return node
 

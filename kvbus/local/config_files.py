@@ -41,7 +41,7 @@ def write_configs(
 ) -> None:
     """Write and validate each node's ``config.toml``.
 
-    A node keeps its existing settings, except for those that are given again.
+    The arguments override a node's existing settings. All other settings stay as they are.
 
     Args:
         nodes: The nodes of the cluster.
@@ -50,7 +50,7 @@ def write_configs(
         environ: The environment variables that apply during validation.
         insecure: Whether the nodes may listen on non-loopback addresses without credentials. This is meant for isolated
             networks.
-        secure: Whether to secure the cluster. Credentials are generated unless its directory already has them.
+        secure: Whether to secure the cluster. Credentials are generated unless they already exist.
         sites: The data centre of each node of a new cluster.
 
     Raises:
@@ -134,7 +134,7 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
     config = Path(node.config)
     if not config.exists():
         return
-    # Replace the text exactly as it was written, so that the rest of the file is preserved.
+    # Replace only the text of this setting, so that the rest of the file stays exactly as it is.
     named, own = (toml_text({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
     text = decoded(config.read_bytes())
     if named in text:
@@ -150,8 +150,8 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
 def _raft_groups(nodes: Sequence[LocalNode]) -> dict[str, object]:
     """Return the ``raft_groups`` setting. Only a new cluster gets the default.
 
-    An existing cluster keeps its value, and the setting stays unset if it was unset. Stored data cannot move to another
-    Raft group.
+    An existing cluster keeps its value, and the setting stays unset if it was unset. The number must not change,
+    because stored data cannot move to another Raft group.
     """
     made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
     had = {"raft_groups": _RAFT_GROUPS} if made is None else _table(read_toml(made), "cluster")

@@ -147,7 +147,10 @@ def _files(folder: Path, name: str) -> tuple[str, str]:
 
 
 def _is_non_directory(folder: Path) -> bool:
-    """Return whether the path exists but is not a directory. Other commands may create or remove it concurrently."""
+    """Return whether the path exists but is not a directory.
+
+    A single ``stat`` call decides this, because other commands may create or remove the directory concurrently.
+    """
     try:
         return not S_ISDIR(folder.stat().st_mode)
     except OSError:
@@ -224,7 +227,8 @@ class ClusterFolder:
         if node.config == config or (listed.exists() and Path(config).exists() and listed.samefile(config)):
             return node
         if node.is_running() and not listed.exists():
-            # The directory was moved while the node was running. The process is identified by its original path.
+            # The directory was moved while the node was running. Keep the old paths, because the process is recognised
+            # by the path in its command line.
             return node
         return replace(node, config=config, data_dir=data_dir, pid=None)
 
@@ -277,7 +281,8 @@ class ClusterFolder:
             with suppress(FileNotFoundError):
                 if os.path.samestat(os.fstat(held), self.folder.stat()):
                     return held, is_new
-            # Other commands may be waiting for the lock on the removed directory.
+            # The directory was removed. Release its lock before retrying, because other commands may be waiting for
+            # that lock.
             os.close(held)
 
     def write(self, nodes: Sequence[LocalNode]) -> None:

@@ -39,7 +39,10 @@ class StartedNode:
 
 
 def start(node: LocalNode, within: Sequence[str] = ()) -> StartedNode:
-    """Start one node's process. ``within`` is a command prefix that must exec the node's command.
+    """Start one node's process.
+
+    ``within`` is put in front of the node's command line, for example to enter a network namespace. That program must
+    exec the node rather than fork it.
 
     Raises:
         ConfigError: The node's directory or configuration file is missing.
@@ -79,7 +82,7 @@ def start_stopped(place: ClusterFolder, name: str) -> StartedNode | None:
 def wait_until_ready(
     started: Sequence[StartedNode], others: Sequence[LocalNode], progress: Callable[[int, int], None]
 ) -> None:
-    """Wait until every node in ``started`` and ``others`` is serving and has links to all of them.
+    """Wait until every node in ``started`` and ``others`` is serving and is connected to all the others.
 
     ``progress`` is called with the number of ready nodes and the total number of nodes.
 

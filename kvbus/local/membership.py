@@ -25,10 +25,10 @@ def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[Loca
 
 
 def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
-    """Set a node's ``join`` addresses to those of the current members, if it needs them.
+    """Set a node's ``join`` addresses to those of the current members, if the node needs them.
 
-    This applies only to a node whose data directory has no topology. The members that its configuration lists may have
-    left the cluster.
+    A node whose data directory has no topology must find the cluster through its configuration. The update is needed
+    because the members that are listed there may have left the cluster.
     """
     document = newest_document(nodes)
     if document is None or newest_document([node]) is not None or not Path(node.config).exists():

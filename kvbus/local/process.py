@@ -11,7 +11,10 @@ from pathlib import Path
 from time import monotonic, sleep
 
 LOG_VARIABLE = "KVBUS_LOG"
-"""The variable that names a node's log file. The node rotates the file itself, because it outlives its parent."""
+"""The environment variable that names a node's log file.
+
+The node rotates the file itself, because the command that started the node has long exited.
+"""
 _FLAGS = 6
 _PF_EXITING = 0x4
 _PF_KTHREAD = 0x200000
@@ -41,7 +44,7 @@ class DetachedProcess(subprocess.Popen[bytes]):
     """A process that may outlive this one."""
 
     def __del__(self) -> None:
-        """Do nothing. ``Popen`` would warn that the process is still running."""
+        """Suppress the warning that ``Popen`` gives when it is garbage-collected while its process is running."""
 
 
 def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Popen[bytes]:
@@ -82,8 +85,8 @@ def is_stopped(pid: int) -> bool:
 def is_exiting(pid: int) -> bool:
     """Return whether an exiting process still holds files and sockets. Outside Linux, the result is always False.
 
-    The main thread and the command line may already be gone while another thread waits for the disk. A zombie holds
-    nothing.
+    A process holds them until its last thread exits. That thread may still be waiting for the disk after the main
+    thread and the command line are gone. A zombie process holds no files or sockets.
     """
     stat = _stat(pid)
     if not stat or not int(stat[_FLAGS]) & _PF_EXITING:

@@ -155,7 +155,7 @@ class TemporaryCluster:
     def apply_dc_delay(self, *names: str) -> None:
         """Delay the traffic from ``names`` (by default all nodes) to other data centres.
 
-        A node loses the delay when it exits.
+        Call this again after a node restarts, because a node keeps the delay only in memory.
         """
         ways = cross_dc_links(self.dcs) if self._delay_ms else []
         delay = {"kind": "delay", "ms": self._delay_ms // 2}
@@ -207,7 +207,7 @@ class TemporaryCluster:
         ways: Sequence[LinkDirection],
         more: Mapping[str, object] = _NOTHING_MORE,
     ) -> None:
-        """Send a fault injection request to nodes. Skip a stopped or paused node, whose peers enforce the fault."""
+        """Send a fault injection request to nodes. Skip stopped and paused nodes, because they cannot respond."""
         for name in names:
             node = self.nodes[name]
             if node.is_running() and not node.is_paused():

@@ -47,7 +47,7 @@ def availability(
         "degraded": sum(each.degraded for each in judged),
         "share": share,
     }
-    # Rounding must not display a fraction below 1 as 100 %.
+    # Print more digits near 100 %, so that a fraction below 1 is not rounded up to 100 %.
     percent = f"{100 * share:.3f}" if share < 0.99999 else f"{100 * share:.10g}"
     reason = f"{percent} % of {counted(len(judged), 'operation')} answered; {100 * at_least:g} % was required"
     return Verdict(

@@ -1,8 +1,8 @@
 """The linearizability checker for registers with put, get, delete and cas.
 
 A history is linearizable if each operation can be assigned an instant between its start and its end, such that
-executing the operations in that order produces the recorded results. A history is linearizable if and only if the
-history of every key is, so each key is checked separately.
+executing the operations in that order produces the recorded results. Each key is checked separately, because a history
+is linearizable if and only if the history of every key is linearizable.
 
 Source: M. P. Herlihy and J. M. Wing, "Linearizability" (ACM TOPLAS 12, 1990), theorem 1 for the keys.
 """
@@ -22,7 +22,8 @@ from kvbus.testing.wording import counted, listed, quoted, seconds
 DEFAULT_BUDGET: Final = 500_000
 """The maximum number of states that a search visits. Such a search takes up to a minute and up to 200 MB."""
 
-# Locating a violation takes several more searches. Most of them visit no more states than the initial search did.
+# The minimum budget of each further search that locates a violation. Most of these searches visit no more states than
+# the initial search did.
 _EXPLAINING_BUDGET = 50_000
 _CHECKER = "linearizable"
 _LAST_STEPS = 8
@@ -116,7 +117,7 @@ def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, t
 def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
     """Find the first result that makes the history non-linearizable.
 
-    Every prefix of a linearizable history is linearizable, so a binary search finds it.
+    Every prefix of a linearizable history is linearizable, so a binary search finds that result.
     """
     ends = sorted({each.end for each in operations if each.answered and each.end is not None})
     good, bad = 0, len(ends)
@@ -126,8 +127,8 @@ def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
             bad = middle
         else:
             good = middle
-    # Narrowing the operations' time windows (windows.py) is fast but misses some violations. A single full search
-    # usually confirms the position that the narrowing found.
+    # The loop above used only the quick test in windows.py, which misses some violations. The loop below uses the full
+    # search to look for an earlier violation. One search usually confirms that there is none.
     order: list[Entry] = []
     good, unsure, middle = 0, bad, bad - 1
     while unsure - good > 1:

@@ -11,10 +11,10 @@ recovered. The checker reports three anomalies:
 - *Invented*: A read contains an element, but every add of that element either failed or started after the read had
   ended.
 
-An add or remove with an unknown outcome may or may not have been applied, so both results are accepted. A remove has
-seen the elements in its ``found`` field. Without that field, it has seen the elements that its client had previously
-read or successfully added. An element that was added more than once is never reported as resurrected, because one of
-the adds may have followed the remove.
+An add or remove with an unknown outcome may or may not have been applied, so both results are accepted. A remove
+counts as having seen the elements in its ``found`` field. Without that field, the remove has seen every element that
+its client had read or successfully added before. An element that was added more than once is never reported as
+resurrected, because one of the adds may have taken effect after the remove.
 
 Source: the set workload of Jepsen (jepsen.io), with removes.
 """

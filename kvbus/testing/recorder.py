@@ -35,8 +35,8 @@ class Recorder:
     The caller supplies all timestamps. Call ``begin`` before sending a request and ``end`` after receiving the reply.
     The order of these calls defines the order of the history.
 
-    In a simulator, two events can have the same timestamp. The later call then gets the next representable float. An
-    operation that begins after another has ended is therefore also later in the history.
+    In a simulator, two events can have the same timestamp. The recorder then increases the later timestamp by the
+    smallest possible amount. If one operation begins after another has ended, their timestamps therefore show that.
 
     Args:
         header: Free-form metadata to store with the history.

@@ -1,8 +1,8 @@
 """The register model: the sequential specification of one key.
 
 A key is initially absent, at revision 0. Every applied put, delete and cas gives it a higher revision than before, by
-any amount. A revision is *free* if no client received it, because the write had no reply or the store has no revisions.
-A free revision is higher than all earlier ones, and the first operation that observes it fixes its value.
+any amount. A write's revision is unknown if the write had no reply or the store reports no revisions. An unknown
+revision can be any number above the earlier revisions, until an operation observes it and so determines its value.
 
 ===========  =====================================  ===========================
 operation    precondition                           resulting state
@@ -52,13 +52,16 @@ INITIAL: Final = State(None, 0, True, NONE_DENIED)
 class Entry:
     """An operation in the form that the search uses: a time window, a precondition and an effect.
 
-    All calls and returns of the key's operations are sorted by time, and a *rank* is a position in that order. ``call``
-    and ``ret`` are the ranks of this operation's call and return. The operation takes effect between them.
-    An entry that is not ``required`` may or may not have been applied.
+    All calls and returns of the key's operations are sorted by time, and a *rank* is a position in that order.
 
-    ``seen`` is the revision that the operation observed, and ``rev`` is the revision that it wrote. Both are 0 if there
-    is none. ``conflict`` is the revision that a failed cas expected, or -1. An ``idle`` write is one on which no other
-    operation depends.
+    Attributes:
+        call: The rank of the operation's call.
+        ret: The rank of the operation's return. The operation takes effect between ``call`` and ``ret``.
+        required: False if the operation may or may not have been applied.
+        seen: The revision that the operation observed, or 0 if there is none.
+        conflict: The revision that a failed cas expected, or -1 for any other operation.
+        rev: The revision that the operation wrote, or 0 if there is none.
+        idle: True for a write on which no other operation depends.
     """
 
     operation: Operation

@@ -1,25 +1,27 @@
 """The Wing-Gong-Lowe (WGL) search for a linearization of one key's operations.
 
-An *entry* is one operation (see register.py). An *unknown write* is a write that may or may not have been applied.
+An *entry* is one operation (see register.py). An *unknown write* is a write that may or may not have been applied. The
+entries of unknown writes are *optional*, and all other entries are *required*.
 
-Each step takes an *eligible* entry, which is one that was called before any remaining entry returned. The remaining
+The search builds an order step by step. Each step *takes* one entry, which means that it appends the entry to the
+order. An entry is *eligible* for the next step if it was called before any remaining entry returned. The remaining
 entries form a linked list in call order, so an entry is removed or restored in constant time. Visited pairs of (entries
 taken, key state) are memoized and not explored again. The search is iterative.
 
-Four rules prune the search. If a legal order exists, each rule preserves at least one:
+Four rules prune the search. If legal orders exist, at least one of them remains after each rule:
 
-- *Take read-only entries immediately.* If an eligible entry does not change the state, moving it here from a later
-  position keeps an order legal, because all other entries see the same states.
-- *Place unobserved writes before the next write.* An eligible ``idle`` put or delete can move from a later position to
-  just before another put or delete. In both positions, its value is overwritten without being observed. Idle writes are
-  taken as a group, because no operation can observe their order.
-- *Take equivalent unknown writes in call order.* An unknown write has no return time. Of two equivalent unknown
-  writes, the earlier one can therefore take any position that the later one can.
-- *Prefer fewer unknown writes.* Skip a state that the search has already reached with the same required entries and a
-  subset of the unknown writes. Every continuation from here was also possible at that earlier visit.
+- *Take read-only entries immediately.* An eligible entry that does not change the state can move from a later position
+  to the current one. The order stays legal, because all other entries see the same states.
+- *Place unobserved writes before the next write.* A put or delete is ``idle`` if no other operation depends on it. An
+  eligible idle write can move from a later position to just before another put or delete. In both positions, its value
+  is overwritten without being observed. Idle writes are taken as a group, because no operation can observe their order.
+- *Take equivalent unknown writes in call order.* An unknown write has no return time. If two unknown writes are
+  equivalent, the earlier write can therefore take any position that the later write can.
+- *Prefer fewer unknown writes.* Skip a state that the search has already reached with the same required entries and
+  only a subset of the current unknown writes. Every continuation from here was also possible at that earlier visit.
 
-Source: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects" (J. Parallel Distrib. Comput. 17, 1993);
-G. Lowe, "Testing for linearizability" (Concurrency and Computation 29, 2017).
+Source: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects" (J. Parallel Distrib. Comput. 17, 1993); G.
+Lowe, "Testing for linearizability" (Concurrency and Computation 29, 2017).
 """
 
 from __future__ import annotations
@@ -155,8 +157,8 @@ class _Search:
     def is_new(self, tried: dict[tuple[int, int, State], list[int]]) -> bool:
         """Memoize the current position, and return whether it still needs to be explored.
 
-        The result is False if the search has already reached this position with a subset of the unknown writes taken
-        now.
+        The result is False if an earlier visit to this position had taken no unknown writes other than those that are
+        taken now.
         """
         earlier = tried.setdefault((self.low, self.taken, self.state), [])
         used = self.used

@@ -8,15 +8,16 @@ empty, the history is not linearizable.
 
 Rule 1, *unique writer*: If a get returned ``v`` and only one entry can have written ``v``, the get observed that write.
 The write was therefore applied, even if its outcome is unknown. It took effect before the get returned, and the get
-took effect after the write was called. A revision that either operation returned applies to both. The same holds for
-the writer of a revision.
+took effect after the write was called. If either operation returned a revision, both have that revision. The same
+reasoning applies to a get that returned the revision of a known write.
 
 Rule 2, *monotonic revisions*: An operation with a lower revision precedes one with a higher revision. A write precedes
 the operations that observed its revision.
 
 Rule 3, *zones*: A write and the gets that observed it occupy one contiguous span of the key's history. If the earliest
-return in this group precedes the latest call, the span covers the whole interval between the two, which is called a
-zone. All other writes, and all gets of other values, are before or after the zone. Two zones cannot overlap.
+return in this group precedes the latest call, the span includes the whole interval from that return to that call. This
+interval is a *zone*. All other writes, and all gets of other values, are before or after the zone. Two zones cannot
+overlap.
 
 Rule 4, *unobserved writes*: A write is unobserved if two conditions hold. Its value was never read, and no cas
 (successful or conflicting) can depend on its revision or on the key's existence. In a legal order, such a write is last
@@ -132,7 +133,10 @@ class _Readers:
         self.groups.setdefault(writer, []).append(get)
 
     def narrow(self) -> None:
-        """Narrow the windows: a write takes effect before any of its gets returns, and a get after its write's call."""
+        """Narrow the windows of each write and of the gets that observed it.
+
+        The write takes effect before any of these gets returns. Each get takes effect after the write was called.
+        """
         for writer, gets in self.groups.items():
             writer.ret = min(each.ret for each in (writer, *gets))
             for get in gets:

@@ -58,7 +58,7 @@ class Campaign:
         return draw_plan(seed, mode=self.mode, nodes=self.nodes, seconds=self.seconds, theme=self.theme)
 
     def settings(self) -> dict[str, object]:
-        """Return the settings that a journal must match for this campaign to resume from it."""
+        """Return the settings that must be the same in a ``--resume`` file for this campaign to continue from it."""
         mode, nodes = (None, None) if self.is_swarm else (self.mode, self.nodes)
         return {"mode": mode, "nodes": nodes, "seconds": self.seconds, "theme": self.theme}
 

@@ -30,7 +30,7 @@ class FaultInjector:
     """
 
     def __init__(self, world: World, names: Sequence[str] | None = None) -> None:
-        """``names`` lists the nodes that faults may name, including nodes that have not joined yet."""
+        """Create the injector. ``names`` lists all nodes that faults may affect, including those that join later."""
         self._world = world
         self._names = names or world.names
         # The nodes whose tables a fault has corrupted.
@@ -119,9 +119,9 @@ class FaultInjector:
         """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
         world = self._world
         world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.open_orders or world.is_moving()))
-        # A decommissioned node may only now be completing its departure.
+        # A decommissioned node is still a member for a short time after its last replica has moved.
         world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
-        # A member that has not yet learnt of the departure would reject the node's request to rejoin.
+        # Wait until all members know that the node has left. Otherwise a member would reject its request to rejoin.
         world.timeline.run(_LEAVING_SECONDS, until=world.is_agreed)
         for name in [each for each in world.names if each not in world.members()]:
             self._join(name)
@@ -131,8 +131,8 @@ class FaultInjector:
     def reachable_owner_count(self, name: str, owners: list[str]) -> int:
         """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
 
-        Return 0 after a recent fault, or while a reachable owner has a faulty disk, because a request may go to that
-        owner.
+        Return 0 after a recent fault. Also return 0 if any reachable owner has a faulty disk, because a request could
+        be sent to that owner and fail.
         """
         if not self.is_steady(name, owners):
             return 0
@@ -153,8 +153,8 @@ class FaultInjector:
     def has_stable_majority(self, name: str, owners: list[str], seconds: float) -> bool:
         """Return whether ``name`` and a majority of ``owners`` have been healthy and connected for ``seconds``.
 
-        Every other owner must be down or completely partitioned from them. A partly reachable owner does not qualify,
-        nor does a reachable owner that is paused or has a faulty disk.
+        Every owner outside that majority must be down or completely cut off from the majority. The result is False if
+        such an owner is partly reachable, or if a reachable owner is paused or has a faulty disk.
         """
         now, nodes = self._world.timeline.now, dict.fromkeys([name, *owners])
         if self._has_link_faults or now - self.changed_at(list(nodes)) < seconds:
@@ -255,7 +255,10 @@ class FaultInjector:
             self._world.join(name)
 
     def _replace_disk(self, name: str, disk: MemoryDisk) -> None:
-        """Kill a node and replace its disk. Skip this while another node rebuilds, because two lost disks lose data."""
+        """Kill a node and replace its disk.
+
+        Do nothing while another node is being rebuilt, because losing two disks at once could lose data.
+        """
         processes = self._world.processes
         self._replaced = {
             each: None for each in self._replaced if not (processes[each].is_up and processes[each].node.is_ready())
@@ -266,8 +269,9 @@ class FaultInjector:
         if processes[name].is_up:
             self._world.kill(name)
         processes[name].disk = disk
-        # Skip the period in which peers would reject the node. That is 15 s per earlier start for an empty disk, and
-        # 256 times 15 s for a restored backup.
+        # Peers reject a node that starts with a replaced disk too soon after its previous start, so advance its clock
+        # past that waiting time. The wait is 15 s per earlier start for an empty disk, and 256 times 15 s for a
+        # restored backup.
         processes[name].clock.jump_ms(4_000_000)
 
     def check_corruption(self, name: str) -> None:

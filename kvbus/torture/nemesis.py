@@ -2,8 +2,9 @@
 
 See :class:`kvbus.torture.plan.Plan` for the format. A *theme* is a named group of faults, such as ``crashes``.
 
-Faults occur in periods. Each period ends at least one second before the workload ends, but a node may restart shortly
-after a period. Any faults that remain at the end of the workload are removed by the run, not by the schedule.
+A schedule alternates between periods with faults and quiet periods. The last period with faults ends at least one
+second before the workload ends, although a node may restart slightly later. A schedule need not undo all its faults,
+because the run heals the cluster after the workload.
 """
 
 from __future__ import annotations
@@ -137,8 +138,8 @@ class Nemesis:
     def lost_disks(self) -> Iterator[Fault]:
         """Restart nodes from an empty disk or an old backup, sometimes during a network partition.
 
-        Disks are replaced one at a time, each after the node with the previously replaced disk is ready. The other
-        nodes keep their disks, so the cluster must not lose any data.
+        Disks are replaced one at a time. The next replacement happens only after the previous node is ready again. The
+        other nodes keep their disks, so the cluster must not lose any data.
         """
         rng = self._rng
         for name in self._names:
@@ -298,8 +299,7 @@ def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 2
     nemesis = Nemesis(rng, [f"n{number + 1}" for number in range(nodes)], seconds, sites)
     faults = [fault for trouble in THEMES[chosen] for fault in getattr(nemesis, trouble)()] if nodes > 1 else []
     faults.sort(key=lambda fault: fault.at)
-    # Every fourth seed of a theme has one Raft group per partition, like a cluster that does not set the number of
-    # groups.
+    # Every fourth seed of a theme has one Raft group per partition, which is the default if ``raft_groups`` is not set.
     groups = _PARTITIONS if seed // len(themes) % 4 == 3 else _RAFT_GROUPS
     return Plan(
         seed=seed, mode=mode, nodes=nodes, replicas=sum(sites.replicas.values()) if sites else min(3, nodes),

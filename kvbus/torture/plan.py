@@ -100,9 +100,11 @@ class Plan:
     """The description of one run.
 
     The workload lasts ``seconds``. It has one client per node, and each client issues about ``rate`` operations per
-    second. All clients share ``keys`` keys. ``theme`` names the kind of schedule from which ``faults`` was generated.
+    second. ``keys`` is the number of keys that the clients share. ``theme`` names the group of faults, such as
+    ``crashes``, from which ``faults`` was generated.
+
     ``raft_groups`` is the number of Raft groups in mode ``cp``. If ``sites`` is true, the nodes are in two data
-    centres. In mode ``cp``, the last node is then a witness in a third.
+    centres. With ``sites`` in mode ``cp``, the last node is a witness in a third data centre.
 
     A swarm plan has three more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
@@ -125,7 +127,7 @@ class Plan:
     workloads: tuple[str, ...] = ()
 
     def names(self) -> list[str]:
-        """Return the names of the founding members, followed by those of the spare nodes."""
+        """Return the names of the initial members, followed by the names of the nodes that may join later."""
         return [f"n{number + 1}" for number in range(self.nodes + self.spare_nodes)]
 
     def keyspaces(self) -> dict[str, str]:
@@ -134,7 +136,7 @@ class Plan:
 
     @property
     def duplicates_messages(self) -> bool:
-        """True if messages may arrive twice, which never happens on a real link. A put can then create two versions."""
+        """True if the plan duplicates messages, so that one put can create two versions. Real links never do that."""
         return any(fault.params.get("duplicate") for fault in self.faults)
 
     def site_layout(self) -> Sites | None:
@@ -152,7 +154,7 @@ class Plan:
 
 
 def two_sites(nodes: int, mode: str) -> Sites:
-    """Distribute the nodes over two data centres. In mode ``cp``, place one node as a witness in a third."""
+    """Distribute the nodes over two data centres. In mode ``cp``, one node is a witness in a third data centre."""
     witnesses = {"north": WITNESS} if mode == "cp" else {}
     holders = nodes - len(witnesses)
     return Sites.of({"east": holders // 2, "west": holders - holders // 2, **witnesses})

@@ -46,12 +46,12 @@ _EXPECTED_ERRORS = (
     "overloaded",
     "too_many_siblings",
 )
-# Adding an element to a set takes a read and a write. After the deadline of each, the client waits briefly for the
-# node's own reply.
+# Adding an element to a set takes two requests, a read and a write. After each request's deadline, the client waits a
+# little longer in case the node's reply is still on its way.
 _LATEST_ANSWER_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 
 GAPS: Mapping[str, Mapping[str, str]] = {}
-"""The known gaps. Maps each mode to the checkers that it need not pass in this version, and each checker to why."""
+"""The known gaps: checkers that a mode need not pass in this version. Maps mode to checker name to the reason."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -66,7 +66,7 @@ class Result:
     history: History
 
     def failed(self) -> list[Verdict]:
-        """Return the verdicts that did not pass. Omit known gaps, which are guarantees that the mode does not offer."""
+        """Return the verdicts that did not pass, except for the checkers that ``GAPS`` exempts in this mode."""
         gaps = GAPS.get(self.plan.mode, {})
         return [verdict for verdict in self.verdicts if not verdict.passed and verdict.checker not in gaps]
 
@@ -102,7 +102,8 @@ def _keyspace(plan: Plan) -> Keyspace:
 
 
 def _limits(plan: Plan) -> Limits:
-    # If a put arrives twice, the duplicate may be rejected. The rejection would wrongly claim that nothing was stored.
+    # If a put arrives twice, a low sibling limit could reject the second copy after the first was stored. The client
+    # would then wrongly conclude that nothing was stored, so such plans keep the default limit.
     return Limits() if plan.duplicates_messages else Limits(siblings=_SIBLINGS)
 
 
@@ -178,8 +179,9 @@ class _ApScenario:
         )
 
     def _quorum_history(self) -> History:
-        """Return the operations whose read and write quorums overlap: those with a strict quorum or no
-        degraded reply.
+        """Return the operations whose read and write quorums overlap.
+
+        These are the operations that required a strict quorum or whose reply was not degraded.
         """
         operations = self.recorder.history().operations[: self._played]
         removed = {each.element for each in operations if each.op == "remove"}

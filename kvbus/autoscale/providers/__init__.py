@@ -1,7 +1,8 @@
 """Providers, which start and stop nodes for the autoscaler.
 
-A provider holds no essential state. It derives its pending and decommissioned nodes from the running nodes and the
-cluster's membership. ``add`` and ``remove`` may therefore be called twice for the same node and must be idempotent.
+A provider holds no essential state. To find out which nodes are still joining and which have left, it compares the
+running nodes with the cluster's members. ``add`` and ``remove`` may therefore be called twice for the same node and
+must be idempotent.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ class Provider(Protocol):
 def oldest_removable_member(view: View, keep: int) -> str:
     """Return the member to remove next: the oldest one, apart from the first ``keep`` members.
 
-    The first members stay because clients use them as seed addresses. Because the others leave oldest first, the former
-    member with the highest number is always the one that left last. Any controller can therefore identify it.
+    The first members stay because clients use them as seed addresses. The other members leave oldest first, so the
+    former member with the highest number in its name is the one that left last. A restarted controller uses this to
+    find the node that it still has to stop.
 
     With several data centres, the member is chosen from the data centre that has the most nodes per replica.
     """

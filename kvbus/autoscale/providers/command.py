@@ -46,9 +46,9 @@ class CommandProvider:
         _run(self._add, name, view)
 
     def starting(self, view: View) -> Sequence[str]:
-        """Return the most recently requested node until it is a member.
+        """Return the most recently requested node, unless it has become a member.
 
-        After a restart of the controller, the next scale-out step requests the same node again.
+        A restarted controller has forgotten this node. Its next scale-out step requests the same name again.
         """
         is_member = any(member.name == self._asked for member in view.members)
         return [self._asked] if self._asked and not is_member else []

@@ -1,12 +1,12 @@
 """The Kubernetes provider, which changes a StatefulSet's ``replicas``. Kubernetes removes the last pod first.
 
-Pod names are reused, so a pod whose node has left looks like a pod that is about to join. The provider therefore
-records which pod it has requested, and how many members have had that name before.
+Pod names are reused, so a pod whose node has left looks like a pod that is about to join. To tell them apart, the
+provider keeps a *record* of the pod that it last requested and of how many members had that name before.
 
 The provider scales through the ``scale`` subresource and keeps the record in the ConfigMap ``NAME-autoscale``. It
-therefore needs no permission to change the pod template. Deployments with the earlier RBAC role have access to neither
-the subresource nor the ConfigMap. In those deployments, the provider patches the StatefulSet and keeps the record in an
-annotation.
+therefore needs no permission to change the pod template. The RBAC role in earlier kvbus manifests gives access to
+neither the subresource nor the ConfigMap. With that role, the provider patches the StatefulSet and keeps the record in
+an annotation.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class KubernetesProvider:
         return self._pod(self._read().replicas)
 
     def add(self, name: str, view: View) -> None:
-        """Add the pod, unless it exists. If members have lost their pods, restore those pods instead."""
+        """Add the pod, unless it exists. If a manual scale-down has stopped members, restore their pods instead."""
         found = self._read()
         if stopped := self._stopped_members(found, view):
             self._set(found, max(stopped) + 1, {})
@@ -148,7 +148,7 @@ class KubernetesProvider:
             self._set(found, found.replicas + 1, {_ASKED: _request_record(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
-        """Return the pods that never were members, the pod that was requested, and members that have no pod."""
+        """Return the pods whose nodes have yet to join, and the members whose pods a manual scale-down has stopped."""
         found = self._read()
         pods = [self._pod(number) for number in range(found.replicas)]
         members = {member.name for member in view.members}
@@ -225,8 +225,8 @@ class KubernetesProvider:
                 patch = [unchanged, _put("/metadata/annotations", merged), scale]
                 self._apps.patch_namespaced_stateful_set(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
                 return
-            # Write the record first. A record without its pod is harmless, but a pod without its record might be
-            # removed again.
+            # Write the record before scaling up. Without the record, a new pod with a former member's name could be
+            # mistaken for that member and removed. A record without its pod is harmless.
             if records:
                 self._core.patch_namespaced_config_map(
                     self._config_map, namespace, [_put("/data", merged)], _request_timeout=_TIMEOUT_SECONDS

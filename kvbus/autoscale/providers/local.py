@@ -43,7 +43,7 @@ class LocalProvider:
     def new_name(self, view: View) -> str:
         """Return a name that no node has ever had, even if the directories of former members were deleted.
 
-        Otherwise, a node that has yet to join would be mistaken for the former member.
+        If a name were reused, the new node would be mistaken for the former member of that name until it had joined.
         """
         return next_name(self._place, {member.name for member in view.members})
 

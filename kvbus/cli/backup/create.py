@@ -30,14 +30,16 @@ def backup(
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", metavar="KEYSPACE", help="Back up only this keyspace. Repeat it for several."),
+        typer.Option("--ks", metavar="KEYSPACE", help="Back up only this keyspace. Can be repeated."),
     ] = None,
     each_group: Annotated[
-        bool, typer.Option("--each-group", help="Capture each Raft group at its own time, and never pause writes.")
+        bool, typer.Option("--each-group", help="Do not pause writes. CP keys may then be captured at different times.")
     ] = False,
     cl: Annotated[
         str | None,
-        typer.Option("--cl", metavar="one", help="Accept a single AP replica, which may lack acknowledged writes."),
+        typer.Option(
+            "--cl", metavar="one", help="Accept AP data from just one replica, which may lack acknowledged writes."
+        ),
     ] = None,
     folder: FolderOption = None,
     connect: ConnectOption = None,

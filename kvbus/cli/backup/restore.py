@@ -32,21 +32,23 @@ def restore(
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Use the newest backup up to this time, such as 2026-12-25T02:00 (UTC), or the backup of this name.",
+            help="A backup's name, or a UTC time such as 2026-12-25T02:00 to use the newest backup up to then.",
             show_default="the newest",
         ),
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", metavar="KEYSPACE", help="Restore only this keyspace. Repeat it for several."),
+        typer.Option("--ks", metavar="KEYSPACE", help="Restore only this keyspace. Can be repeated."),
     ] = None,
     into: Annotated[
-        str | None, typer.Option(metavar="KEYSPACE", help="Write the keyspace of --ks under this name.")
+        str | None, typer.Option(metavar="KEYSPACE", help="Restore the keyspace that --ks selects under this new name.")
     ] = None,
     prefix: Annotated[str, typer.Option(help="Restore only keys with this prefix.", show_default=False)] = "",
-    if_absent: Annotated[bool, typer.Option("--if-absent", help="Restore only the keys that do not exist.")] = False,
+    if_absent: Annotated[
+        bool, typer.Option("--if-absent", help="Restore only keys that are missing from the cluster.")
+    ] = False,
     overwrite: Annotated[
-        bool, typer.Option("--overwrite", help="Replace existing keys. Keys that the backup lacks remain.")
+        bool, typer.Option("--overwrite", help="Replace existing keys. Keys that are not in the backup are kept.")
     ] = False,
     folder: FolderOption = None,
     connect: ConnectOption = None,
@@ -54,8 +56,9 @@ def restore(
 ) -> None:
     """Restore a backup into a cluster of any size.
 
-    The command verifies the backup before it writes anything, and creates missing keyspaces. If it is interrupted, run
-    it again. Revisions from before the restore of a CP keyspace cause a conflict afterwards.
+    The command verifies the backup before it writes anything, and creates missing keyspaces. If the command is
+    interrupted, run it again. Every key in a restored CP keyspace gets a new revision, so a cas with an earlier
+    revision fails with a conflict.
     """
     if overwrite and if_absent:
         raise typer.BadParameter("--overwrite and --if-absent cannot be combined; omit one of them")

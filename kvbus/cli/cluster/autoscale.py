@@ -45,7 +45,7 @@ def autoscale(
     most: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
     target: Annotated[
         float | None,
-        _policy_option("--target", "Target utilisation of the nodes' event loops, from 0 to 1. \\[default: 0.6]"),
+        _policy_option("--target", "Target load per node, as a fraction of one CPU. \\[default: 0.6]"),
     ] = None,
     disk_target: Annotated[
         float | None, _policy_option("--disk-target", "Maximum disk usage, from 0 to 1. \\[default: 0.7]")

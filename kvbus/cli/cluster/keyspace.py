@@ -37,7 +37,7 @@ def add(
     mode: Annotated[
         str,
         typer.Option(
-            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in that all members have. "
+            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in installed on all members. "
             "Cannot be changed later."
         ),
     ] = "ap",
@@ -88,7 +88,7 @@ def drop(
 ) -> None:
     """Drop a keyspace and permanently delete its data on all nodes.
 
-    The name can be added again afterwards, in either mode.
+    Afterwards, you can add a new keyspace of the same name, in either mode.
     """
     with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         if name not in link.keyspaces:

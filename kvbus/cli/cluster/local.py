@@ -46,7 +46,7 @@ def up(
         typer.Option(
             min=1024,
             max=65_532,
-            help=f"First port of the first node. Each node reserves ten ports. \\[default: {DEFAULT_BASE_PORT}]",
+            help=f"Lowest port to use. Each node reserves ten ports. \\[default: {DEFAULT_BASE_PORT}]",
             show_default=False,
         ),
     ] = None,

@@ -32,7 +32,7 @@ _SEE = "kvbus ring shows the progress"
 _STOP_ADVICE = "; stop it permanently and delete its data directory"
 
 TimeoutOption = Annotated[
-    float, typer.Option("--timeout", min=0.0, help="Seconds to wait for rebalancing, which continues after a timeout.")
+    float, typer.Option("--timeout", min=0.0, help="Seconds to wait for rebalancing. A timeout does not cancel it.")
 ]
 PreviewOption = Annotated[
     bool, typer.Option("--preview", help="Show which replicas would move, without changing anything.")

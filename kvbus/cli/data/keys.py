@@ -168,7 +168,9 @@ def get(
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
-    explain: Annotated[bool, typer.Option("--explain", help="Show each step of the read path.")] = False,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Show which nodes were queried and which responded.")
+    ] = False,
     stale: StaleOption = False,
     debug: DebugOption = False,
     raw: Annotated[bool, typer.Option("--raw", help="Print only the value, exactly as stored.")] = False,

@@ -88,7 +88,7 @@ def clog(
 def list_faults(
     folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE
 ) -> None:
-    """List the injected faults, with the number of messages that each has dropped and the bytes that it holds."""
+    """List the injected faults, with the messages that each has dropped and the bytes that it is holding back."""
     with report_errors(output):
         answers = broadcast(members(folder, connect), "faults", {})
         require_accepted(answers)

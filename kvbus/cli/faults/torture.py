@@ -55,7 +55,7 @@ def torture(
         int | None, typer.Option(min=1, help="The number of worker processes. The default is one per CPU core.")
     ] = None,
     plan: Annotated[
-        Path | None, typer.Option(help="Replay this plan, such as the plan.json from --save, instead of seeds.")
+        Path | None, typer.Option(help="Replay a saved plan, such as the plan.json that --save writes.")
     ] = None,
     save: Annotated[
         Path | None,
@@ -76,7 +76,7 @@ def torture(
 
     Each seed generates a plan, which consists of a workload and a fault schedule. A seed reproduces its run exactly.
 
-    Violations of guarantees that the mode does not offer are reported as known gaps and do not count as failures.
+    Anomalies that the tested keyspace mode allows are reported as "known gaps", not as failures.
     """
     with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError

@@ -69,7 +69,7 @@ def flush(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Flush memtables to tables on disk, so that a restart has no commit log to replay."""
+    """Flush memtables to tables on disk, so that a restart has no write-ahead log to replay."""
     _run_job("flush", is_flushed, name, timeout if wait else None, folder, connect, output)
 
 

@@ -59,7 +59,8 @@ def dump(
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = _DEADLINE_MS,
     plain: Annotated[
-        bool, typer.Option("--plain", help="Omit dumped_at_ms and dump_info, which older versions of load reject.")
+        bool,
+        typer.Option("--plain", help="Omit the fields dumped_at_ms and dump_info, which an older kvbus load rejects."),
     ] = False,
 ) -> None:
     """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.

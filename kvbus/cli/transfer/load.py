@@ -98,13 +98,13 @@ def load(
         ),
     ] = None,
     empty_values: Annotated[
-        bool, typer.Option("--empty-values", help="Load an etcd export in which every value is empty.")
+        bool, typer.Option("--empty-values", help="Accept an etcd export even if all its values are empty.")
     ] = False,
     restart_ttls: Annotated[
-        bool, typer.Option("--restart-ttls", help="Count a dump's TTLs from now. This revives expired keys.")
+        bool, typer.Option("--restart-ttls", help="Restart TTLs now. This revives keys that expired after the dump.")
     ] = False,
     partial: Annotated[
-        bool, typer.Option("--partial", help="Accept a dump that lacks its last record, such as a filtered one.")
+        bool, typer.Option("--partial", help="Accept a dump whose last record is missing, such as a filtered dump.")
     ] = False,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, or an etcd or Consul export.

@@ -321,7 +321,7 @@ class Cluster(ABC):
         """Return a node's counters and gauges."""
 
     def _describe_learners(self) -> str:
-        """Describe the nodes that are still Raft learners. Return an empty string if there are none."""
+        """Describe the nodes whose CP replicas cannot vote yet (Raft learners), or return an empty string."""
         found = [name for name in self.names if self._stats(name).get("cp_learners")]
         return f"{', '.join(found)} must still rebuild CP data" if found else ""
 

@@ -193,9 +193,9 @@ class RealCluster(Cluster):
         return self._describe_recent_link_loss()
 
     def _describe_recent_link_loss(self) -> str:
-        """Report whether a link was lost recently.
+        """Return a message if a link was lost recently, and an empty string otherwise.
 
-        This check exists because a node that was paused needs time to detect its lost links.
+        A node that was paused needs time to detect its lost links, and reports them as up until then.
         """
         try:
             lost = tuple(self._stats(name)["links_lost_total"] for name in self.names)

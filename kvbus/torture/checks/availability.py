@@ -20,12 +20,12 @@ _WRITES = ("put", "add")
 class AvailabilityRecorder(Recorder):
     """A recorder that also tracks which operations the cluster was required to answer.
 
-    An answer is required only if the contacted node and the key's owners stayed in the same steady state throughout the
-    operation. For a read, that node also needs a working link to an owner. For an operation with a strict quorum, all
-    links between these nodes must work.
+    An answer is required only if no fault on the contacted node or the key's owners began or ended shortly before or
+    during the operation. For a read, that node also needs a working link to an owner. For an operation with a strict
+    quorum, all links between these nodes must work.
 
-    No answer is required for the final reads at the end of a run. Nor is one required for an operation that waits
-    behind an earlier operation of the same client on the same key.
+    No answer is required for the final reads at the end of a run, or for an operation that waits behind an earlier
+    operation of the same client on the same key.
     """
 
     def __init__(self, world: World, trouble: FaultInjector, header: Mapping[str, object]) -> None:

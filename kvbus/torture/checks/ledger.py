@@ -1,4 +1,7 @@
-"""Checks on the values that clients read and replaced, which a history of set elements cannot express."""
+"""Checks on whole values: data that a client has read must not be lost, and a replaced value must not return.
+
+The set checker cannot do this, because its history records only single elements.
+"""
 
 from __future__ import annotations
 

@@ -45,8 +45,8 @@ class RaftInvariants:
                     self._doubled.append(f"group {number}, term {term}: both {first} and {name} lead")
                 for peer, follower in group.lead.followers.items():
                     replica = groups.get(name_of(peer), {}).get(number)
-                    # A replica that has lost entries announces the loss by raising ``log.learner``. Skip the replica
-                    # until its leader has received the new number.
+                    # A replica that has lost log entries tells its leader by increasing the number ``log.learner``.
+                    # Until the leader has received that number, it still counts the lost entries, so skip the replica.
                     if replica is None or replica.log.learner > follower.start:
                         continue
                     self._counted += 1

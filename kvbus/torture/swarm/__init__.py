@@ -1,5 +1,5 @@
 """Swarm testing: each seed selects a random cluster shape and a subset of admin commands, faults and workloads.
 
-A run that omits most features drives the remaining ones much harder than a run that uses all of them.
+Each run omits most features, so that it exercises the remaining features much more intensively.
 Source: Groce et al., Swarm Testing (2012).
 """

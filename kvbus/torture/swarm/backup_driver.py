@@ -1,4 +1,8 @@
-"""Performs the steps of backup procedures in a simulated cluster, and keeps the stored pages in memory."""
+"""Runs the backup code in a simulated cluster, and keeps the backed-up data in memory.
+
+The backup code consists of *procedures*: generators that yield steps, such as a request to a node or a page of data to
+store. The driver performs each step and sends the result back to the generator.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,10 @@ class SimulatedDriver:
         self.on_ask: Callable[[Ask], object] = lambda ask: None
 
     def run(self, procedure: Procedure[Any], then: Then, result: object = None) -> None:
-        """Continue a procedure with ``result``. ``then`` receives its result, or the ``ClientError`` that it raises."""
+        """Send ``result`` to a procedure, and run the procedure to its end.
+
+        ``then`` receives the procedure's return value, or the ``ClientError`` that the procedure raises.
+        """
         try:
             step = procedure.send(result)
         except StopIteration as end:

@@ -1,4 +1,4 @@
-"""Backups as an action of the simulated operator, and the workload and the checker that belong to them.
+"""Takes backups during a swarm run, and checks that they contain the writes that they must contain.
 
 One client writes a *chain* of keys across all keyspaces. Each write begins after the previous one has ended. A backup
 must contain every write that was acknowledged before it began. If it contains a CP write, it must also contain every
@@ -27,7 +27,7 @@ CHECKER = "backups"
 _PREFIX = b"chain/"
 _POLL_SECONDS, _SLOW_SECONDS = 0.01, 0.2
 _BURST_SECONDS = 0.05
-"""The time after a request for a pause for which the chain is written at full speed."""
+"""How long the chain is written at full speed after a backup has asked a node to pause its writes."""
 
 
 class ChainWrite(NamedTuple):
@@ -47,7 +47,7 @@ class TakenBackup(NamedTuple):
 
 
 def backup_flaw(chain: Sequence[ChainWrite], backup: TakenBackup, ap_writes_after: float = -inf) -> str:
-    """Return how a backup breaks its guarantees, or an empty string.
+    """Describe how a backup violates its guarantees. Return an empty string if the backup is correct.
 
     An AP write that began before ``ap_writes_after`` is exempt, because faults may have destroyed it.
     """

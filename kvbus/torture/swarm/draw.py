@@ -23,7 +23,10 @@ _FEATURES = (
 )  # fmt: skip
 """The methods of :class:`SwarmNemesis` that a seed chooses from."""
 _RECONFIGURATIONS = ("cancelled_leaves", "raised_replicas", "dropped_keyspaces")
-"""Further methods. They draw from their own random stream, so they do not change the rest of a seed's plan."""
+"""More methods of :class:`SwarmNemesis`.
+
+They use a separate random generator, so that they do not change the rest of a seed's plan.
+"""
 
 
 def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
@@ -48,13 +51,16 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
 
 
 def _draw_workloads(rng: Random) -> tuple[str, ...]:
-    """Choose each workload with probability 1/2. Touches run together with TTLs."""
+    """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen."""
     chosen = tuple(name for name in WORKLOADS if name != "touches" and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 
 
 def _draw_backups(seed: int, seconds: float) -> list[Fault]:
-    """Schedule backups for a third of the seeds. A separate generator leaves the seed's other faults unchanged."""
+    """Schedule backups for a third of the seeds.
+
+    Backups use a separate random generator, so that they do not change the seed's other faults.
+    """
     rng = Random(f"backups {seed}")
     count = rng.randint(2, 5) if rng.random() < 1 / 3 else 0
     return [Fault(rounded(rng.uniform(0.0, seconds)), "backup") for _ in range(count)]
@@ -90,7 +96,7 @@ class SwarmNemesis(Nemesis):
             yield Fault(rounded(end + self._end / 4), "heal")
 
     def full_disks(self) -> Iterator[Fault]:
-        """Keep disks full for long enough that background jobs run into them."""
+        """Keep disks full for so long that background jobs, such as flushes and compactions, fail for lack of space."""
         for begin, end in self._fault_periods(3.0, 12.0):
             name = self._rng.choice(self._names)
             yield Fault(begin, "fill_disk", {"node": name})
@@ -130,13 +136,13 @@ class SwarmNemesis(Nemesis):
                 yield from self._command(rounded(at + 0.5), "leave", node=name)
 
     def lost_log_tails(self) -> Iterator[Fault]:
-        """Cut synced bytes off the end of a commit log."""
+        """Cut bytes that were already fsynced off the end of a write-ahead log."""
         for at in self._some_instants(2):
             told = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
             yield Fault(at, "lose_log_tail", told)
 
     def joins(self) -> Iterator[Fault]:
-        """Add the spare nodes."""
+        """Add the nodes that were not initial members."""
         for name in self._spares:
             yield from self._command(self._instant(), "join", node=name)
 
@@ -181,7 +187,7 @@ class SwarmNemesis(Nemesis):
             yield from self._command(at, "set_keyspace", keyspace=rng.choice(self._keyspaces), **settings)
 
     def cancelled_leaves(self) -> Iterator[Fault]:
-        """Decommission a node and cancel that. The node may then be decommissioned again."""
+        """Start to decommission a node, and cancel the decommission. The node may then be decommissioned again."""
         rng = self._rng
         at, name = self._instant(), rng.choice(self._founders)
         for kind in ("leave", "cancel_leave", "leave", "cancel_leave")[: rng.randint(2, 4)]:
@@ -194,7 +200,10 @@ class SwarmNemesis(Nemesis):
             yield from self._command(at, "raise_replicas", by=self._rng.choice((1, 2)))
 
     def dropped_keyspaces(self) -> Iterator[Fault]:
-        """Add and drop the scratch keyspace in turn. A node may be down from before a drop until the name is reused."""
+        """Alternately add and drop the keyspace "scratch".
+
+        Sometimes a node is killed before a drop and restarts only after the keyspace has been added again.
+        """
         rng = self._rng
         instants = self._instants(0.0, self._end, rng.randint(2, 5))
         for turn, at in enumerate(instants):

@@ -1,4 +1,8 @@
-"""The workload of every swarm keyspace: shared AP sets, and keys that are written once, touched, deleted or expire."""
+"""The workload that runs in every keyspace of a swarm run.
+
+Clients write keys once, and may then touch them, delete them or let them expire. In AP keyspaces, clients also add
+elements to shared sets.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,7 @@ class Items:
         return verdicts
 
     def _check_touches(self, operations: Sequence[Operation], losses: Losses) -> Verdict:
-        """Check that each acknowledged touch decided whether its key exists at the end."""
+        """Check that a key exists at the end if a touch extended its TTL, and is gone if a touch shortened the TTL."""
         exists = {each.key: bool(each.found) for each in operations if each.final and each.outcome == "ok"}
         touches = [
             each
@@ -239,7 +243,10 @@ class Items:
 
 
 def _safe_after(losses: Losses, *, is_weak: bool, removes: bool) -> float:
-    """Return the time after which no fault was allowed to destroy an acknowledged AP write of this kind."""
+    """Return the last time at which a fault may legitimately have destroyed an acknowledged AP write.
+
+    ``is_weak`` is True if the write required no quorum, and ``removes`` is True if it removes a value.
+    """
     return max(
         losses.ap_writes_after,
         losses.weak_writes_after if is_weak else losses.ap_writes_after,

@@ -15,8 +15,8 @@ _REPAIR_SECONDS = 6.0
 class Losses:
     """The replicas that were destroyed and have not been rebuilt yet.
 
-    A write that reached its quorum survives the loss of one replica at a time. Other losses can be legitimate, so the
-    checks exempt some operations that started before the following times.
+    A write that reached its quorum survives the loss of one replica at a time. In other cases, a fault may legitimately
+    destroy a write. The attributes tell the checkers which operations they must therefore exempt.
 
     Attributes:
         weak_writes_after: An AP write without a quorum that started before this time may have lost its only replica.
@@ -47,7 +47,7 @@ class Losses:
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
 
     def is_pending(self, name: str) -> bool:
-        """Return whether the node has lost data that have not been rebuilt yet."""
+        """Return whether the node has lost data and has not been rebuilt yet."""
         return name in self._pending
 
     def can_lose(self, name: str) -> bool:

@@ -1,6 +1,7 @@
 """The simulated operator, who runs admin commands and replaces data directories as the manual describes.
 
-The operator replaces data directories one at a time, and waits only until each node reports that it is ready.
+The operator replaces data directories one at a time. The next replacement starts as soon as the previous node reports
+that it is ready, without any check of that node's data.
 
 The operator never passes ``--force``. The cluster itself has to refuse a command that would lose acknowledged CP
 writes.
@@ -37,8 +38,9 @@ class Operator:
     """Applies the faults of a swarm plan.
 
     Attributes:
-        modes: For each keyspace, every mode that the cluster has confirmed for it.
-        replicas: The highest total replication factor that the cluster has confirmed.
+        modes: Maps each keyspace to its initial mode, or to the modes of all successful commands that added it. Two
+            different modes for one keyspace indicate a bug.
+        replicas: The highest replication factor, summed over all data centres, that the cluster has acknowledged.
         losses: The replicas that faults have destroyed.
     """
 
@@ -146,8 +148,8 @@ class Operator:
         process = self._world.processes[name]
         if process.is_up:
             if not process.topology.state.entries[process.index].is_gone:
-                # This node never learnt that it was force-removed, so it kept accepting writes. Those that did not
-                # reach a quorum may be lost.
+                # This node never learnt that it was force-removed, so it kept accepting writes. Any of those writes
+                # that did not reach a quorum may be lost.
                 self.losses.weak_writes_after = self._world.timeline.now
             self._world.kill(name)
 
@@ -280,8 +282,8 @@ class Operator:
     def _knows_a_member(self, name: str, known: list[NodeIndex]) -> bool:
         """Return whether the nodes in ``known`` include a current member other than ``name``.
 
-        If they do not, the node must be started with the ``join`` setting. The result is True if there is no other
-        member.
+        If the result is False, the node ``name`` cannot find the cluster and must be started with the ``join`` setting.
+        The result is also True if ``name`` is the only member.
         """
         topology = self._world.topology
         others = topology.living & ~(1 << topology.index[name])
@@ -297,7 +299,7 @@ class Operator:
     def _corrupt(self, name: str, position: float) -> bool:
         """Flip four bytes in the node's tables.
 
-        ``position`` is their offset, as a fraction of the tables' total size.
+        ``position`` is the offset of these bytes, as a fraction of the tables' total size.
         """
         if not self._is_managed(name):
             return True
@@ -318,7 +320,8 @@ class Operator:
                 if name in self.injector.corrupted:
                     self.losses.weak_writes_after = self._world.timeline.now
                 return name not in self.injector.corrupted
-            # A node that has rejoined under the same name may have corrupt tables of its own.
+            # Clear the mark only if no new node has joined under the same name, because that node may have corrupt
+            # tables too.
             if self._world.processes[name] is process:
                 self.injector.corrupted.pop(name, None)
             return not self._world.is_moving()
@@ -347,7 +350,7 @@ class Operator:
             if not losses.can_lose(name) or not losses.have_caught_up(killed_at, without=name):
                 return False
             files = world.processes[name].disk.files
-            # The newest segment may be a blank spare, and a segment may be padded with zeros.
+            # Ignore the newest segment if it is preallocated and still empty, and ignore the zeros that pad a segment.
             for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
                 files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data.rstrip(b"\0")) - size_bytes))
             world.tell(name, "log truncated")

@@ -170,7 +170,7 @@ class SwarmScenario:
         if self._scratch is not None:
             self._scratch.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
-        # The watcher keeps sending requests, so the nodes are idle only in the gap between two requests.
+        # The watcher keeps sending requests. Stop between two of them, so that no node has an operation in flight.
         timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
 
     def verdicts(self) -> tuple[Verdict, ...]:
@@ -203,7 +203,8 @@ class SwarmScenario:
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
         if self._has_backups:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
-        # A watcher may have seen an AP write that a fault legitimately destroyed later.
+        # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
+        # possible.
         if self._watcher is not None and (self._plan.mode == "cp" or operator.losses.weak_writes_after < 0):
             verdicts.append(self._watcher.verdict())
         return _one_per_checker(verdicts)
@@ -262,7 +263,7 @@ class SwarmScenario:
         return node.is_ready() or (is_rebuilding and name in self._operator.injector.corrupted)
 
     def _one_mode(self) -> Verdict:
-        """Check that the cluster confirmed one mode for each keyspace, and that every member serves that mode."""
+        """Check that each keyspace was created with only one mode, and that every member serves it in that mode."""
         world, flaws = self._world, list[str]()
         running = [process for name in world.members() if (process := world.processes.get(name)) and process.is_up]
         for name, confirmed in self._operator.modes.items():
@@ -274,7 +275,7 @@ class SwarmScenario:
         return Verdict(checker="keyspaces", ok=not flaws, reason=reason, judged=len(self._operator.modes))
 
     def _replicated(self) -> Verdict:
-        """Check that every partition has as many owners as the confirmed replication factor and the members allow."""
+        """Check that every partition has as many owners as the replication factor, unless there are too few members."""
         topology = self._world.topology
         replicas, flaws = topology.replicas, list[str]()
         if (replicas if isinstance(replicas, int) else sum(replicas.values())) < self._operator.replicas:

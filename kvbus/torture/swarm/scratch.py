@@ -21,16 +21,21 @@ _VALUE_BYTES = 500
 
 
 class Scratch:
-    """Runs the commands one after the other, and checks that dropped data are gone and that newer data are not."""
+    """Runs the add and drop commands one after the other.
+
+    It checks that a drop deletes all earlier data, and deletes nothing that is written after the keyspace is added
+    again.
+    """
 
     def __init__(self, plan: Plan, world: World, clients: dict[str, PlainClient]) -> None:
         self._world = world
         self._session = Session(world, clients, Random(f"scratch {plan.seed}"), _NAME, "")
         self._commands: deque[Fault] = deque()
         self._count = 0
-        # The acknowledged keys. Each maps to the generation that must have the key, or to None if it may be lost.
+        # Maps each acknowledged key to the generation of the keyspace that must contain it, or to None if the key may
+        # be lost. The generation increases with every drop.
         self._written: dict[bytes, int | None] = {}
-        # The keys that were acknowledged before a confirmed drop began.
+        # The keys that were acknowledged before a successful drop began. They must not be found again.
         self._dropped: set[bytes] = set()
         self._confirmed_drops = 0
         self._found: dict[bytes, bool] = {}
@@ -49,7 +54,7 @@ class Scratch:
         timeline.at(timeline.now + _WRITE_SECONDS, partial(self.start, end))
 
     def apply(self, fault: Fault) -> None:
-        """Run a command when the earlier ones have ended."""
+        """Run an add or drop command as soon as all earlier commands have finished."""
         self._commands.append(fault)
         if len(self._commands) == 1:
             self._run_first()

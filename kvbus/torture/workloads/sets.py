@@ -2,15 +2,20 @@
 
 There are four kinds of keys, and the ``set`` model of :mod:`kvbus.testing` checks all of them:
 
-- ``set-…`` keys are shared. A client reads the set or adds an element. There are three ways to add: write the union
-  of all siblings plus the element, extend the client's own last write by using the context from that write's reply, or
-  write the element without reading first. These operations use the keyspace's default quorums, so an isolated side of a
-  network partition still answers.
+- ``set-…`` keys are shared. A client reads the set or adds an element. These operations use the keyspace's default
+  quorums, so an isolated side of a network partition still answers.
 - ``firm-…`` keys are used in the same way, but with strict quorums that make reads see writes (``r`` + ``w`` > N).
-- ``own-…`` keys belong to one client. It puts one element and later deletes it with the context of a read.
-  Alternatively, it puts two concurrent elements and deletes the first with the context of that put's reply.
-- ``firm-own-…`` keys also belong to one client. It replaces and deletes an element sequentially, without a context and
-  with strict quorums.
+- ``own-…`` keys belong to one client. The client puts one element, and later reads the key and deletes the element.
+  Alternatively, the client puts two concurrent elements and deletes only the first, by passing the causal context from
+  the reply to the first put.
+- ``firm-own-…`` keys also belong to one client. The client replaces and deletes an element sequentially, without a
+  context and with strict quorums.
+
+A client adds an element to a shared key in one of three ways:
+
+- It reads the key, and writes the union of all siblings plus the element.
+- It adds the element to its own last write, and passes the context from the reply to that write.
+- It writes the element without reading first.
 
 A client sometimes starts several operations at the same instant, so that they are batched into shared frames.
 """
@@ -62,7 +67,7 @@ class SetSettings:
         quorum: The strict quorum for ``firm-`` keys.
         replicas: The replication factor.
         doubled: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.duplicates_messages`). A put may
-            then leave a second version on some replicas, which the context in its reply does not cover.
+            then leave a second version on some replicas, which the context in the put's reply does not include.
     """
 
     keys: int
@@ -155,8 +160,8 @@ class SetClient:
             return None
         elements = elements_of(found.values)
         self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=found.degraded)
-        # A final read with the keyspace's default R may miss data on another replica. A read of all replicas must
-        # return all data.
+        # Do not record a final read with the keyspace's default R, because it may miss data on another replica. Only a
+        # read of all replicas must return all data.
         if not key.startswith(OWN_KEYS) and (demand or not final):
             self._ledger.record_read(key, found.values, elements, is_final=final)
         return found
@@ -171,7 +176,10 @@ class SetClient:
         yield from self._add_to(key, [], b"")
 
     def _add_after_own_write(self, key: str) -> Script:
-        """Extend the client's own last write. The context from that write's reply covers no concurrent writes."""
+        """Add an element to the client's own last write, without reading first.
+
+        The context from the reply to that write includes no concurrent writes, so the new write does not replace them.
+        """
         value, ctx = self._last.pop(key, (b"", b""))
         yield from self._add_to(key, [value] if value else [], ctx)
 
@@ -198,7 +206,7 @@ class SetClient:
         key, element, ctx = own
         elements: tuple[str, ...] = (element,)
         if ctx is None:
-            # Read all replicas, because a smaller quorum might miss the duplicate version.
+            # If messages are duplicated, read all replicas, because a smaller quorum might miss a put's second version.
             found = yield from self._read(key, {"r": self._habits.replicas} if self._habits.doubled else {})
             if found is None or element not in elements_of(found.values):
                 self._own.append(own)

@@ -1,4 +1,4 @@
-"""Verification of a data directory's commit log, segment by segment.
+"""Verification of a data directory's write-ahead log, segment by segment.
 
 Source: FORMATS.md, "Recovery".
 """
@@ -20,7 +20,10 @@ _KIND = "log"
 
 
 class LogVerification:
-    """Verifies the segments in ``names`` from ``base`` onwards, or from the oldest one if ``base`` is None."""
+    """Verifies the log segments among the files ``names``.
+
+    ``base`` is the number of the first segment that the log still needs. If it is None, the oldest segment is used.
+    """
 
     def __init__(self, folder: Folder, names: Sequence[str], base: int | None) -> None:
         self._folder = folder
@@ -28,7 +31,8 @@ class LogVerification:
         self._base = base if base is not None else numbers[0] if numbers else 1
         self._below = [number for number in numbers if number < self._base]
         self._there = [number for number in numbers if number >= self._base]
-        # The previous segment's end offset and newest LSN, or None if that segment is corrupt or unknown.
+        # The previous segment's end offset and last log sequence number (LSN). It is None if that segment is corrupt or
+        # unknown.
         self._before: tuple[int, int] | None = (0, 0) if self._base == 1 else None
 
     def reports(self) -> Iterator[FileReport]:
@@ -40,8 +44,9 @@ class LogVerification:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
             return
         last = self._there[-1]
-        # The base is the oldest live segment. Unless it is segment 1, it had a complete header before it became the
-        # base.
+        # A crash may have interrupted the creation of the last segment. That cannot apply to the base (the oldest
+        # needed segment), whose header was complete before it became the base. Segment 1 is the exception, because it
+        # is the base from the start.
         may_be_incomplete = last > self._base or self._base == 1
         incomplete = last if may_be_incomplete and self._was_being_created(last) else None
         if incomplete is not None:

@@ -1,4 +1,7 @@
-"""Human-readable inspection of a manifest, which shows each edit and the resulting state."""
+"""Human-readable inspection of a manifest, the file that records changes to the set of tables.
+
+The inspection shows each change (edit) and the resulting state.
+"""
 
 from __future__ import annotations
 

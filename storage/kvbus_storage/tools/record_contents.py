@@ -28,7 +28,8 @@ _NAMES = {kind.value: kind.name for kind in Kind}
 class Contents(NamedTuple):
     """The decoded contents of a log record.
 
-    ``standing[i]`` describes ``keys[i]``, either by the size of its record or by a label. ``words`` is a short summary.
+    ``sizes[i]`` is the number of bytes that are stored for ``keys[i]``, or a label such as "purged". ``summary``
+    describes the log record in a few words.
     """
 
     keys: Sequence[bytes]

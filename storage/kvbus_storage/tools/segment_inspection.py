@@ -15,7 +15,7 @@ _COLUMNS = ("offset", "LSN", "kind", "keys", "bytes", "synced", "holds")
 
 
 def inspect_segment(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-    """Describe a segment's records, and where and why they end.
+    """List a segment's records, and report where the valid records stop and why.
 
     Raises:
         VersionError: A newer version of kvbus wrote the segment.

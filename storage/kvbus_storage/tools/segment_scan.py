@@ -54,7 +54,10 @@ class SegmentScan:
         self.ending = ""
 
     def records(self) -> Iterator[tuple[LogRecord, Contents | None]]:
-        """Yield the consecutive valid records, each with its decoded contents or None if they are malformed."""
+        """Yield each record with its decoded contents, up to the first invalid record.
+
+        The contents are None if the record's payload is malformed.
+        """
         for record in read_records(self._file, self.number, self._limit):
             self.count += 1
             self._check_lsn(record)
@@ -72,7 +75,7 @@ class SegmentScan:
             return None
 
     def strays(self) -> Iterator[LogRecord]:
-        """Search the bytes after the last consecutive record, and yield any valid records."""
+        """Yield any valid records that lie beyond the point at which :meth:`records` stopped."""
         offset = self.end + 1
         while True:
             record = self._record_at(offset)

@@ -39,7 +39,10 @@ Part = TypeVar("Part")
 
 
 class Block(NamedTuple):
-    """A scanned data block. If it is unreadable, ``keys`` and ``records`` are empty and ``way`` is "damaged"."""
+    """A scanned data block. ``way`` names its compression.
+
+    If the block is unreadable, ``keys`` and ``records`` are empty and ``way`` is "damaged".
+    """
 
     number: int
     offset: int

@@ -33,7 +33,7 @@ def verify(folder: Folder) -> Iterator[FileReport]:
 
 
 class _Verification:
-    """One pass over a directory. ``_whole`` is the state in the current manifest, or None if there is none."""
+    """One pass over a directory. ``_whole`` is the result of all edits in the current manifest, if there is one."""
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
@@ -75,8 +75,8 @@ class _Verification:
                 damaged.append(report)
                 continue
             counting, self._whole = name, self._scan.whole
-            # This manifest is deleted only after a newer one is durable. It still exists, so any newer manifest that is
-            # corrupt counts as an unfinished write.
+            # The engine deletes a manifest only after a newer one is durable. This intact manifest still exists, so any
+            # newer, corrupt manifest was never completed and is not reported as damage.
             for each in damaged:
                 yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} is current")
             yield report
@@ -90,7 +90,10 @@ class _Verification:
         self._base = None if self._whole is None else self._whole.base
 
     def _is_first_start(self, damaged: Sequence[FileReport]) -> bool:
-        """Return whether the only manifest is the first one, has no complete edit, and there are no tables."""
+        """Return whether the directory looks like an interrupted first start.
+
+        That is the case if it has no tables, and its only manifest has the number 1 and contains no complete edit.
+        """
         first = manifest_name(1)
         if [report.name for report in damaged] != [first] or self._numbers(table_number):
             return False
@@ -118,7 +121,7 @@ class _Verification:
                 yield checked(self._folder, name, _TABLE, partial(_check_table, name, added))
 
     def _base_reports(self) -> Iterator[FileReport]:
-        """Report on the file ``log-base``, which names the oldest live segment if there is no manifest."""
+        """Report on the file ``log-base``. Without a manifest, this file names the oldest log segment still needed."""
         if BASE_NAME not in self._names:
             if not self._manifests and not self._numbers(table_number):
                 self._base = 1
@@ -148,7 +151,7 @@ def _check_table(name: str, added: AddedTable | None, file: ReadFile) -> Finding
 
 
 def _overlaps(added: list[AddedTable]) -> list[Damage]:
-    """Return a finding for each pair of adjacent tables in a run that overlap."""
+    """Return a finding for each pair of adjacent tables whose key ranges overlap within one sorted run."""
     runs: dict[tuple[int, int], list[AddedTable]] = {}
     for each in added:
         runs.setdefault((each.level, each.run), []).append(each)

@@ -35,10 +35,12 @@ def lab(
 ) -> None:
     """Test real network partitions, with each node in its own network namespace. Needs Linux and root.
 
-    Without a command, the lab runs a built-in scenario and checks each result.
-    It shows which requests succeed, are degraded or are rejected on each side
-    of a network partition, and how long detection and recovery take.
-    The lab leaves nothing behind, even after SIGKILL.
+    The lab is a temporary cluster in these namespaces. It leaves nothing behind, even after SIGKILL.
+
+    By default, the lab runs a built-in scenario and checks each result. The scenario shows which requests succeed, are
+    degraded or are rejected on each side of a network partition, and how long detection and recovery take.
+
+    To run your own command instead, use: kvbus lab --run -- COMMAND
     """
     context.obj = _LabOptions(nodes, output)
     if context.invoked_subcommand is None:
@@ -54,7 +56,7 @@ def run(
 ) -> None:
     """Run your own command in the lab.
 
-    KVBUS_CONNECT lists the nodes. Your command can call "kvbus lab cut" and "kvbus lab heal".
+    KVBUS_CONNECT holds the nodes' addresses. Your command can call "kvbus lab cut" and "kvbus lab heal".
     """
     _enter(cast("_LabOptions", context.obj), command)
 
@@ -66,7 +68,10 @@ def cut(
     ],
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Create a network partition from inside a lab. Network partitions add up until you run "kvbus lab heal"."""
+    """Create a network partition. Use this in a command started by "kvbus lab --run".
+
+    Network partitions add up until you run "kvbus lab heal".
+    """
     from kvbus.cli.faults.lab.network import current_network
     from kvbus.core.faults.partition_spec import parse_partition
 
@@ -82,7 +87,10 @@ def cut(
 
 @app.command()
 def heal(output: OutputOption = Output.TABLE) -> None:
-    """Remove all network partitions from inside a lab. The nodes reconnect within a few seconds."""
+    """Remove all network partitions. Use this in a command started by "kvbus lab --run".
+
+    The nodes reconnect within a few seconds.
+    """
     from kvbus.cli.faults.lab.network import current_network
 
     with report_errors(output):
