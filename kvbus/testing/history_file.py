@@ -152,7 +152,7 @@ def _operations(objects: Iterable[tuple[str, object]]) -> Iterator[Operation]:
 
 def _operation(given: object) -> Operation:
     if not isinstance(given, dict):
-        raise HistoryError("an operation is an object, as in " + _EXAMPLE)
+        raise HistoryError("an operation must be an object, as in " + _EXAMPLE)
     fields = {
         name: _coerce_integer(name, value)
         for name, value in cast("dict[str, object]", given).items()
@@ -160,7 +160,7 @@ def _operation(given: object) -> Operation:
     }
     for name in _REQUIRED:
         if name not in fields:
-            raise HistoryError(f"{name} is missing; an operation is at least " + _EXAMPLE)
+            raise HistoryError(f"{name} is missing; an operation needs at least " + _EXAMPLE)
     for name, value in fields.items():
         _check_type(name, value)
     found = cast("list[str] | None", fields.get("found"))

@@ -64,7 +64,7 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     nodes = _nodes(asked.get("nodes", request.config.getoption("--kvbus-nodes")))
     delay_ms = cast("int", asked.get("delay_ms", 0))
     if type(delay_ms) is not int or delay_ms < 0:
-        raise pytest.UsageError(f"delay_ms is a number of milliseconds, not {delay_ms!r}")
+        raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
     mode = asked.get("mode", request.config.getoption("--kvbus-mode"))
     seed = cast("int", asked.get("seed", request.config.getoption("--kvbus-seed")))
     keyspaces = {"default": "ap", **cast("Mapping[str, Any]", asked.get("keyspaces", {}))}
@@ -116,7 +116,7 @@ def _nodes(asked: object) -> int | Sites:
         except ConfigError as error:
             raise pytest.UsageError(f"kvbus nodes: {error}") from None
     if type(asked) is not int or not 1 <= asked <= _MAX_NODES:
-        raise pytest.UsageError(f"a kvbus cluster has at least one node and at most {_MAX_NODES}, not {asked!r}")
+        raise pytest.UsageError(f"a kvbus cluster must have at least one node and at most {_MAX_NODES}, not {asked!r}")
     return asked
 
 
@@ -141,7 +141,7 @@ def _settings(name: str, said: object) -> dict[str, object]:
         return {"mode": said}
     if isinstance(said, Mapping):
         return dict(cast("Mapping[str, object]", said))
-    raise pytest.UsageError(f"keyspaces[{name!r}] is a mode's name or a table of settings, not {said!r}")
+    raise pytest.UsageError(f"keyspaces[{name!r}] must be a mode's name or a table of settings, not {said!r}")
 
 
 def _keyspace(name: str, said: object, n: int) -> Keyspace:

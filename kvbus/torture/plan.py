@@ -169,9 +169,11 @@ def read_plan(text: str) -> Plan:
     try:
         found: object = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"a plan is a JSON document: {error}") from error
+        raise ConfigError(f"a plan must be valid JSON: {error}") from error
     if not isinstance(found, dict) or cast("dict[str, object]", found).get("kvbus_plan") != PLAN_FORMAT:
-        raise ConfigError(f'a plan is a JSON object with "kvbus_plan": {PLAN_FORMAT}; kvbus torture --save writes one')
+        raise ConfigError(
+            f'a plan must be a JSON object with "kvbus_plan": {PLAN_FORMAT}; kvbus torture --save writes one'
+        )
     given = cast("dict[str, object]", found)
     known = {each.name: each for each in fields(Plan)}
     values: dict[str, object] = {}
@@ -179,7 +181,7 @@ def read_plan(text: str) -> Plan:
         if name == "kvbus_plan":
             continue
         if name not in known:
-            raise ConfigError(f"a plan has no {name!r}; it has {', '.join(known)}")
+            raise ConfigError(f"unknown plan field {name!r}; valid fields: {', '.join(known)}")
         if name in ("faults", "workloads"):
             values[name] = _faults(value) if name == "faults" else _workloads(value)
         else:
@@ -201,18 +203,22 @@ def _validate(plan: Plan) -> None:
     # In a swarm plan, the replication factor may exceed the initial number of nodes, because nodes can join later.
     most = 100 if plan.theme == SWARM else plan.nodes
     if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= most and plan.keys and plan.rate and plan.seconds):
-        raise ConfigError("a plan has 1 to 100 nodes, 1 to nodes replicas, and keys, a rate and seconds above 0")
+        raise ConfigError(
+            f'"nodes" must be from 1 to 100 (it is {plan.nodes}); '
+            f'"replicas" must be from 1 to {most} (it is {plan.replicas}); '
+            f'"keys", "rate" and "seconds" must be above 0 (they are {plan.keys}, {plan.rate:g} and {plan.seconds:g})'
+        )
     if plan.partitions not in _PARTITIONS:
         raise ConfigError(f"partitions is {plan.partitions}; it should be a power of two up to {_PARTITIONS[-1]}")
     if plan.raft_groups not in _PARTITIONS:
         raise ConfigError(f"raft_groups is {plan.raft_groups}; it should be a power of two up to partitions")
     if plan.sites and plan.nodes < _MIN_NODES_WITH_SITES:
-        raise ConfigError(f"a plan with sites has at least {_MIN_NODES_WITH_SITES} nodes")
+        raise ConfigError(f"a plan with sites must have at least {_MIN_NODES_WITH_SITES} nodes, not {plan.nodes}")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
         place, told = f"faults[{number}] ({fault.kind})", fault.params
         if fault.at > plan.seconds:
-            raise ConfigError(f"{place}: at {fault.at:g} s the workload of {plan.seconds:g} s is over")
+            raise ConfigError(f"{place}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s")
         try:
             if "sides" in told:
                 parse_partition(str(told["sides"]), names)
@@ -225,14 +231,14 @@ def _validate(plan: Plan) -> None:
                 raise ConfigError(f"{place}: no node {told[name]!r}; there are: {', '.join(names)}")
         for name, known in (("mode", ("ap", "cp")), ("r", LEVELS), ("w", LEVELS)):
             if name in told and told[name] not in known:
-                raise ConfigError(f"{place}: {name} is one of {', '.join(known)}, not {told[name]!r}")
+                raise ConfigError(f"{place}: {name} must be one of {', '.join(known)}, not {told[name]!r}")
         if not 0.0 <= cast("float", told.get("position", 0.0)) <= 1.0:
-            raise ConfigError(f"{place}: position is a fraction from 0 to 1")
+            raise ConfigError(f"{place}: position must be a fraction from 0 to 1, not {told['position']}")
         for name in ("loss", "duplicate", "overtake"):
             if not 0.0 <= cast("float", told.get(name, 0.0)) <= 1.0:
-                raise ConfigError(f"{place}: {name} is a probability from 0 to 1")
+                raise ConfigError(f"{place}: {name} must be a probability from 0 to 1, not {told[name]}")
         if not 0.01 <= cast("float", told.get("rate", 1.0)) <= 100.0:
-            raise ConfigError(f"{place}: a clock's rate is from 0.01 to 100")
+            raise ConfigError(f"{place}: a clock's rate must be from 0.01 to 100, not {told['rate']}")
 
 
 def _check_swarm(plan: Plan) -> None:
@@ -248,16 +254,16 @@ def _check_swarm(plan: Plan) -> None:
         if used:
             raise ConfigError(f'{used[0]} needs "theme": "{SWARM}"')
     elif plan.mode not in ("ap", "cp", BOTH_MODES):
-        raise ConfigError(f"the mode of a swarm plan is ap, cp or {BOTH_MODES}, not {plan.mode!r}")
+        raise ConfigError(f"the mode of a swarm plan must be ap, cp or {BOTH_MODES}, not {plan.mode!r}")
     elif plan.spare_nodes > 100:
-        raise ConfigError("a plan has at most 100 spare_nodes")
+        raise ConfigError(f"spare_nodes must be at most 100, not {plan.spare_nodes}")
     elif plan.layout and len(Sites.read(plan.layout).dcs) != plan.nodes:
         raise ConfigError(f"the layout {plan.layout!r} does not have {plan.nodes} nodes; correct layout or nodes")
 
 
 def _workloads(found: object) -> tuple[str, ...]:
     if not isinstance(found, list) or any(name not in WORKLOADS for name in cast("list[object]", found)):
-        raise ConfigError(f'"workloads" is an array with any of {", ".join(WORKLOADS)}')
+        raise ConfigError(f'"workloads" must be an array with any of {", ".join(WORKLOADS)}')
     return tuple(cast("list[str]", found))
 
 
@@ -267,7 +273,7 @@ def _default(name: str) -> object:
 
 def _faults(found: object) -> tuple[Fault, ...]:
     if not isinstance(found, list):
-        raise ConfigError('"faults" is an array of objects with "at" and "kind"')
+        raise ConfigError('"faults" must be an array of objects with "at" and "kind"')
     return tuple(_fault(number, entry) for number, entry in enumerate(cast("list[object]", found)))
 
 
@@ -280,8 +286,8 @@ def _fault(number: int, entry: object) -> Fault:
     kind = told.pop("kind", None)
     wanted = FAULT_FIELDS.get(str(kind))
     if wanted is None:
-        problem = 'a fault needs a "kind"' if kind is None else f"no fault {kind!r}"
-        raise ConfigError(f"{place}: {problem}; there are {', '.join(FAULT_FIELDS)}")
+        problem = 'a fault needs a "kind"' if kind is None else f"unknown fault kind {kind!r}"
+        raise ConfigError(f"{place}: {problem}; valid kinds: {', '.join(FAULT_FIELDS)}")
     for name in told:
         if name not in wanted:
             raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {', '.join(wanted) or 'none'}")

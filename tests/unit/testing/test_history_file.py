@@ -62,8 +62,8 @@ def test_integer_may_be_written_as_a_float() -> None:
     [
         ("nonsense", "line 3: not JSON (Expecting value: line 1 column 1 (char 0)); write one object per line"),
         ("[" * 100_000, "line 3: not JSON"),
-        ("7", "line 3: an operation is an object, as in {"),
-        ('{"client": 1, "op": "get", "start": 0}', "line 3: key is missing; an operation is at least {"),
+        ("7", "line 3: an operation must be an object, as in {"),
+        ('{"client": 1, "op": "get", "start": 0}', "line 3: key is missing; an operation needs at least {"),
         ('{"client": 1, "op": "get", "key": "k", "start": "0"}', 'line 3: start must be a time in seconds, not "0"'),
         ('{"client": true, "op": "get", "key": "k", "start": 0}', "line 3: client must be a whole number, not true"),
         (
@@ -99,7 +99,7 @@ def test_invalid_line_is_reported_with_the_fix(line: str, told: str) -> None:
 
 
 def test_invalid_array_element_is_reported_by_its_position() -> None:
-    with pytest.raises(HistoryError, match="operation 2: an operation is an object"):
+    with pytest.raises(HistoryError, match="operation 2: an operation must be an object"):
         parsed_history(f'[{HEADER}, {{"client": 1, "op": "get", "key": "k", "start": 0}}, 7]')
 
 
