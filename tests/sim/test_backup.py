@@ -176,16 +176,10 @@ def test_three_failed_pauses_suggest_each_group_which_works():
 
 def test_owner_that_missed_writes_exports_them():
     world = cluster(repair_seconds=3600)
-    world.partition("n3")
-    world.timeline.run(5)
     with world.client("n1") as client:
         client.put_many([(key, b"v") for key in KEYS], raise_on_error=True)
-    # The restart discards the hints. The pin is requested at once, before anti-entropy has repaired the replica.
-    world.kill("n1")
-    world.kill("n3")
-    world.heal()
-    world.start("n3")
-    world.timeline.run(2.5)
+    world.timeline.run(1)
+    # Remove the records from n3 without leaving a hint, so that only the backup can repair the replica.
     engine = world.processes["n3"].engine
     keyspace = world.processes["n3"].node.keyspaces["default"]
     engine.purge([key for key, _ in engine.scan(keyspace.engine_head(0), keyspace.engine_head(8))])

@@ -20,6 +20,8 @@ from kvbus.sim.world import World
 
 Then = Callable[[Any], object]
 _MAX_DELAY_SECONDS = 0.01
+_MAX_PIN_DELAY_SECONDS = 0.1
+"""Several writes fit between the pins of two nodes, and the pins still fit into the pause."""
 _TOPOLOGY_SECONDS, _CONNECT_SECONDS = 1.0, 0.1
 
 
@@ -57,7 +59,8 @@ class SimulatedDriver:
     def _perform(self, step: Step, then: Then) -> None:
         timeline = self._world.timeline
         if isinstance(step, Ask):
-            timeline.at(timeline.now + self._rng.uniform(0, _MAX_DELAY_SECONDS), partial(self._ask, step, then))
+            delay = self._rng.uniform(0, _MAX_PIN_DELAY_SECONDS if step.operation == "pin" else _MAX_DELAY_SECONDS)
+            timeline.at(timeline.now + delay, partial(self._ask, step, then))
         elif isinstance(step, Discover):
             members = self._world.members()
             self._discover(self._rng.sample(members, len(members)), then)

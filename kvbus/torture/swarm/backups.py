@@ -26,7 +26,7 @@ from kvbus.torture.swarm.session import Session
 CHECKER = "backups"
 _PREFIX = b"chain/"
 _POLL_SECONDS, _SLOW_SECONDS = 0.01, 0.2
-_BURST_SECONDS = 0.05
+_BURST_SECONDS = 0.12
 """How long the chain is written at full speed after a backup has asked a node to pause its writes."""
 
 

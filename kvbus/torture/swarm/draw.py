@@ -46,7 +46,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"reconfiguration {seed}")
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
-    faults += _draw_backups(seed, seconds)
+    faults += _draw_backups(seed, seconds, faults)
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
@@ -56,14 +56,17 @@ def _draw_workloads(rng: Random) -> tuple[str, ...]:
     return (*chosen, "touches") if "ttls" in chosen else chosen
 
 
-def _draw_backups(seed: int, seconds: float) -> list[Fault]:
+def _draw_backups(seed: int, seconds: float, faults: list[Fault]) -> list[Fault]:
     """Schedule backups for a third of the seeds.
 
     Backups use a separate random generator, so that they do not change the seed's other faults.
     """
     rng = Random(f"backups {seed}")
     count = rng.randint(2, 5) if rng.random() < 1 / 3 else 0
-    return [Fault(rounded(rng.uniform(0.0, seconds)), "backup") for _ in range(count)]
+    # Replicas differ most just before a network partition heals.
+    late = [max(0.0, fault.at - 0.3) for fault in faults if fault.kind == "heal"]
+    times = [rng.choice(late) if late and rng.random() < 0.5 else rng.uniform(0.0, seconds) for _ in range(count)]
+    return [Fault(rounded(at), "backup") for at in times]
 
 
 def _layout(rng: Random, nodes: int) -> str:
