@@ -27,7 +27,7 @@ from kvbus import Client
 
 _NODES, _PORTS_PER_NODE = 3, 10
 _VALUE_BYTES = 100
-_IDLE_SECONDS, _SETTLE_SECONDS, _GET_PAUSE_SECONDS = 5.0, 12.0, 0.001
+_IDLE_SECONDS, _SETTLE_SECONDS, _GET_PAUSE_SECONDS = 5.0, 5.0, 0.001
 
 
 class Cost(NamedTuple):
@@ -53,6 +53,11 @@ class Cluster:
         """Run a command."""
         if self.start(*arguments).wait():
             raise RuntimeError(f"kvbus {' '.join(arguments)} failed")
+
+    def settle(self) -> None:
+        """Wait until the nodes have updated their Merkle trees after a load. A backup would wait for that work."""
+        self.run("repair")
+        sleep(_SETTLE_SECONDS)
 
     def measure(self, *arguments: str) -> Cost:
         """Run a command, and return its cost."""
@@ -132,11 +137,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _write_records(records, options.keys)
         with _cluster(options.baseline, folder / "baseline", options) as cluster:
             costs["load"] = cluster.measure("load", str(records))
-            sleep(_SETTLE_SECONDS)
+            cluster.settle()
             costs["dump"] = cluster.measure("dump", "--output", str(folder / "dump.jsonl"))
         with _cluster(sys.executable, folder / "source", options) as cluster:
             cluster.run("load", str(records))
-            sleep(_SETTLE_SECONDS)
+            cluster.settle()
             costs["backup"] = cluster.measure("backup", str(place))
             idle_ms, during_ms = _get_latencies(cluster, options.keys, folder / "second")
         with _cluster(sys.executable, folder / "target", options) as cluster:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, product
 from typing import NamedTuple
 
 from kvbus.backup.manifest import KeyspaceBackup, StoredPage
@@ -56,6 +56,8 @@ class _Pinned(NamedTuple):
 class _Exported:
     """The stored pages of one partition of one keyspace."""
 
+    keyspace: str
+    partition: int
     is_stale: bool
     objects: list[StoredPage] = field(default_factory=list[StoredPage])
     max_rev: int = 0
@@ -190,7 +192,9 @@ class Backup:
                 chosen[partition] = node
                 load[node] += 1
                 attempts[partition, node] += 1
-            errors = yield Parallel([self._pin_and_export(node, name, each) for node, each in _by_node(chosen).items()])
+            errors: list[ClientError | None] = yield Parallel(
+                [self._pin_and_export(node, name, each) for node, each in _by_node(chosen).items()]
+            )
             if len(done) == self._partitions:
                 return
             idle_rounds = 0 if len(done) > before else idle_rounds + 1
@@ -229,37 +233,41 @@ class Backup:
 
     def _export(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
         """Store all partitions of a pin and release the pin. Stop at the first error, and return it."""
-        try:
-            for keyspace in keyspaces:
-                for partition in pinned.partitions:
-                    self._exported[keyspace][partition] = yield from self._export_partition(pinned, keyspace, partition)
-                    self._progress(sum(map(len, self._exported.values())), self._partitions * len(self._exported))
-        except ClientError as error:
-            failure: ClientError | None = error
-        else:
-            failure = None
+        failure = yield from self._export_pages(pinned, keyspaces)
         yield from self._unpin(pinned, keyspaces[0])
         return failure
 
-    def _export_partition(self, pinned: _Pinned, keyspace: str, partition: int) -> Procedure[_Exported]:
-        def ask(after: bytes) -> Procedure[Reply | ClientError]:
-            fields = {"ks": keyspace, "pin": pinned.pin, "partition": partition, "after": after}
+    def _export_pages(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
+        storing: list[Procedure[None]] = []
+        for keyspace, partition in product(keyspaces, pinned.partitions):
             # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
-            fields["generation"] = self._generations[keyspace]
-            return single(Ask(pinned.node, "export", fields, _DEADLINE_MS))
+            place = {"ks": keyspace, "generation": self._generations[keyspace], "partition": partition}
+            exported, after = _Exported(keyspace, partition, partition in pinned.stale), b""
+            while True:
+                ask = Ask(pinned.node, "export", {**place, "pin": pinned.pin, "after": after}, _DEADLINE_MS)
+                # The node reads the next page while the previous one is stored.
+                reply, *_ = yield Parallel([single(ask), *storing])
+                if isinstance(reply, ClientError):
+                    message = f"{pinned.node} cannot export partition {partition} of {keyspace}: {reply.message}"
+                    if isinstance(reply, Corrupt):
+                        return Corrupt(f"{message}; rebuild the node from an empty data directory")
+                    return NoQuorum(message)
+                storing = [self._store(reply, exported)]
+                if reply["after"] is None:
+                    break
+                after = reply["after"]
+        yield Parallel(storing)
+        return None
 
-        exported = _Exported(partition in pinned.stale)
-        reply = yield from ask(b"")
-        while not isinstance(reply, ClientError):
-            if reply["after"] is None:
-                yield from _store(reply, exported)
-                return exported
-            # The node reads the next page while this one is stored.
-            _, reply = yield Parallel([_store(reply, exported), ask(reply["after"])])
-        place = f"{pinned.node} cannot export partition {partition} of {keyspace}"
-        if isinstance(reply, Corrupt):
-            raise Corrupt(f"{place}: {reply.message}; rebuild the node from an empty data directory")
-        raise NoQuorum(f"{place}: {reply.message}")
+    def _store(self, reply: Reply, exported: _Exported) -> Procedure[None]:
+        """Store a page. The last page of a partition completes that partition."""
+        if reply["keys"]:
+            name, size_bytes = yield Store(reply["page"])
+            exported.objects.append(StoredPage(name, size_bytes, reply["keys"]))
+            exported.max_rev = max(exported.max_rev, reply["max_rev"])
+        if reply["after"] is None:
+            self._exported[exported.keyspace][exported.partition] = exported
+            self._progress(sum(map(len, self._exported.values())), self._partitions * len(self._exported))
 
     def _unpin(self, pinned: _Pinned, keyspace: str) -> Procedure[None]:
         """Release a pin. An error is ignored, because the pin expires anyway."""
@@ -275,13 +283,6 @@ class Backup:
             is_degraded=any(part.is_stale for part in parts),
             objects=[each for part in parts for each in part.objects],
         )
-
-
-def _store(reply: Reply, exported: _Exported) -> Procedure[None]:
-    if reply["keys"]:
-        name, size_bytes = yield Store(reply["page"])
-        exported.objects.append(StoredPage(name, size_bytes, reply["keys"]))
-        exported.max_rev = max(exported.max_rev, reply["max_rev"])
 
 
 def _by_node(chosen: Mapping[int, str]) -> dict[str, list[int]]:

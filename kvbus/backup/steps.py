@@ -27,7 +27,7 @@ class Ask(NamedTuple):
 
 
 class Store(NamedTuple):
-    """Store an encoded page durably. The result is the object's name and its size in bytes."""
+    """Store an encoded page. The result is the object's name and its size in bytes."""
 
     page: bytes
 

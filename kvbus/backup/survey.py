@@ -43,7 +43,7 @@ class Survey:
 
     @property
     def _newest(self) -> Reply:
-        return max(self.replies.values(), key=lambda reply: int(reply["epoch"]), default={})
+        return max(self.replies.values(), key=lambda reply: int(reply["epoch"]), default=dict[str, object]())
 
 
 def survey(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:

@@ -78,6 +78,7 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
             reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)
             if isinstance(reply, ClientError):
                 raise reply
+    behind: list[str] = []
     for _ in range(_POLLS):
         found = yield from survey()
         behind = [node for node, reply in found.replies.items() if not _has_bases(reply["keyspaces"], bases)]

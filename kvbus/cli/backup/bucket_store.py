@@ -45,13 +45,16 @@ class BucketStore:
         with self._one_line_errors():
             self._store.put(f"{folder}/{name}", data, use_multipart=False)
 
+    def sync(self, folder: str) -> None:
+        """Do nothing, because S3 acknowledges only durable writes."""
+
     def read(self, folder: str, name: str) -> bytes:
         with self._one_line_errors(may_be_missing=True):
             return bytes(self._store.get(f"{folder}/{name}").bytes())
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
         with self._one_line_errors():
-            for chunk in self._store.list(folder):
+            for chunk in self._store.list(folder):  # pyright: ignore[reportUnknownMemberType]
                 for entry in chunk:
                     yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
 

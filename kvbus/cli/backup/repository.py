@@ -37,7 +37,9 @@ class Repository:
 
     def write_manifest(self, manifest: Manifest) -> None:
         """Store a manifest, which completes its backup."""
+        self._store.sync(_OBJECTS)
         self._store.write(_MANIFESTS, manifest.name + _SUFFIX, manifest.encode())
+        self._store.sync(_MANIFESTS)
 
     def read_manifest(self, name: str) -> Manifest:
         """Return the manifest of a backup.
@@ -93,6 +95,7 @@ class Repository:
         referenced = {stored.name for name in kept for stored in self.read_manifest(name).objects}
         for name in deleted:
             self._store.delete(_MANIFESTS, name + _SUFFIX)
+        self._store.sync(_MANIFESTS)
         for name, changed_at in self._store.files(_OBJECTS):
             is_ours = _OBJECT_FILE.fullmatch(name) or name.endswith(PARTIAL_SUFFIX)
             if is_ours and name not in referenced and changed_at < now - _GRACE_SECONDS:

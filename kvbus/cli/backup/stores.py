@@ -18,7 +18,11 @@ class FileStore(Protocol):
     """A flat store of files in named folders. Several threads may use it at once."""
 
     def write(self, folder: str, name: str, data: bytes) -> None:
-        """Create or replace a file atomically and durably."""
+        """Create or replace a file atomically. The file is durable after the next :meth:`sync` of its folder."""
+        ...
+
+    def sync(self, folder: str) -> None:
+        """Make the files that were written to a folder durable."""
         ...
 
     def read(self, folder: str, name: str) -> bytes:
@@ -58,7 +62,10 @@ class DirectoryStore:
             raise OSError(error.errno, error.strerror, str(directory / name)) from error
         finally:
             Path(partial).unlink(missing_ok=True)
-        _sync_directory(directory)
+
+    def sync(self, folder: str) -> None:
+        if (self._root / folder).is_dir():
+            _sync_directory(self._root / folder)
 
     def read(self, folder: str, name: str) -> bytes:
         return (self._root / folder / name).read_bytes()

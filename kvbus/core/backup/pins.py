@@ -13,7 +13,7 @@ from kvbus.ports.export import Exporter, Prepared
 
 PAGE_RECORDS = 2048
 _PAGE_BYTES = 1 << 20
-SLICE_RECORDS = 128
+SLICE_RECORDS = 256
 """The number of records that are read in one step of the node, which takes about half a millisecond."""
 _SLICE_BYTES = 1 << 18
 
