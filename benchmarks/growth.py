@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from functools import partial
 from pathlib import Path
+from statistics import quantiles
 from time import sleep
 from typing import Annotated
 
@@ -14,13 +15,12 @@ from benchmarks.steady_load import under_load, wait_for, wait_until_quiet, write
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 
-_USUAL_SECONDS = 60
-
 
 def main(
     mode: Annotated[str, typer.Option(help="The keyspace mode: ap or cp.")] = "ap",
     keys: Annotated[int, typer.Option(min=1, help="The number of keys to load.")] = 1_000_000,
     refill: Annotated[bool, typer.Option("--refill", help="Empty and rebuild a node instead of adding one.")] = False,
+    seconds: Annotated[int, typer.Option(min=5, help="How long to measure before and after the join.")] = 60,
 ) -> None:
     """Measure client latency during rebalancing, or the time to rebuild an emptied node."""
     with TemporaryCluster(3, {"default": {"mode": mode}}) as cluster:
@@ -30,16 +30,19 @@ def main(
         if refill:
             print(f"an emptied node rebuilt {keys:,} keys in {_refill(cluster):.0f} s")
         else:
-            _join(cluster, keys)
+            _join(cluster, keys, seconds)
         print("peak memory of each node, MiB:", *(_peak_mib(node.pid) for node in cluster.nodes.values()))
 
 
-def _join(cluster: TemporaryCluster, keys: int) -> None:
+def _join(cluster: TemporaryCluster, keys: int, seconds: int) -> None:
     measure = partial(under_load, [node.client for node in cluster.nodes.values()], keys)
-    print("before:", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
+    print("before:", before := measure(partial(sleep, seconds)), flush=True)
     with cluster.client(cluster.add()) as client:
-        print("join:  ", measure(partial(wait_for, "rebalancing", lambda: not client.stats()["moving_replicas"])))
-    print("after: ", measure(partial(sleep, _USUAL_SECONDS)), flush=True)
+        join = measure(partial(wait_for, "rebalancing", lambda: not client.stats()["moving_replicas"]))
+    print("join:  ", join, flush=True)
+    print("after: ", measure(partial(sleep, seconds)), flush=True)
+    ratio = quantiles(join.gets, n=100)[98] / quantiles(before.gets, n=100)[98]
+    print(f"the join of {keys:,} keys took {join.seconds:.0f} s, with {ratio:.2f} times the earlier p99 of gets")
 
 
 def _refill(cluster: TemporaryCluster) -> float:

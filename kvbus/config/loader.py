@@ -77,6 +77,7 @@ class _Checker:
             engine=self._engine(),
             repair_seconds=settings.repair.every_s,
             repair_far_bytes_s=settings.repair.between_dcs,
+            repair_cpu_share=settings.repair.cpu_share,
             gossip_seconds=settings.gossip.every_s,
             tombstone_grace_seconds=settings.repair.tombstone_grace_s,
             storage=EngineSettings(

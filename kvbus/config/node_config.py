@@ -53,6 +53,7 @@ class NodeConfig:
     storage: EngineSettings = field(default_factory=EngineSettings)
     repair_seconds: float = 10.0
     repair_far_bytes_s: int = 0
+    repair_cpu_share: float = 1.0
     gossip_seconds: float = 1.0
     tombstone_grace_seconds: float = 600.0
     limits: Limits = field(default_factory=Limits)
@@ -155,7 +156,7 @@ class NodeConfig:
             "gossip": {"every_s": self.gossip_seconds},
             "repair": {
                 "every_s": self.repair_seconds, "tombstone_grace_s": self.tombstone_grace_seconds,
-                "between_dcs": self.repair_far_bytes_s,
+                "between_dcs": self.repair_far_bytes_s, "cpu_share": self.repair_cpu_share,
             },
             "limits": {
                 "value_bytes": limits.value_bytes, "pending_ops": limits.pending_ops, "siblings": limits.siblings,

@@ -130,11 +130,12 @@ def _check_repair_rate(bytes_s: ByteSize) -> ByteSize:
 
 
 class RepairSection(Section):
-    """``[repair]``: the anti-entropy interval and rate limit, and the retention of deleted and expired keys."""
+    """``[repair]``: anti-entropy, limits on background work, and the retention of deleted and expired keys."""
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
     between_dcs: Annotated[ByteSize, Field(le=1 << 50), AfterValidator(_check_repair_rate)] = ByteSize(0)
+    cpu_share: float = Field(default=1, ge=0.01, le=1, allow_inf_nan=False)
 
 
 class GossipSection(Section):

@@ -19,6 +19,7 @@ from kvbus.core.membership.readiness import Readiness
 from kvbus.core.metrics import Metrics
 from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.ordering.held_operations import HeldOperations
+from kvbus.core.pacing import Pacer
 from kvbus.core.topology import Topology
 from kvbus.core.topology.change_requests import ChangeRequests
 from kvbus.core.topology.membership import Membership
@@ -135,6 +136,7 @@ def _context(
         hold_floor=_hold_floor(identity, engine),
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
+        pacer=Pacer(config.repair_cpu_share),
         tombstone_grace_seconds=config.tombstone_grace_seconds,
         is_filling=identity.filling,
         is_copy=identity.copy_of > 0,

@@ -19,6 +19,7 @@ from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
+from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -82,6 +83,8 @@ class ModeContext:
     """The log in which a mode that supports ``watch`` records its writes while ``changes.is_on`` is true."""
     repair_far_bytes_s: int = 0
     """The limit on repair traffic to other data centres, in bytes per second. 0 means unlimited."""
+    pacer: Pacer = field(default_factory=Pacer)
+    """The throttle for background work, which all modes of the node share."""
     has_current_topology: Callable[[], bool] = lambda: True
     """A function that returns False while a newer topology may exist.
 

@@ -61,6 +61,7 @@ class World:
         storage: The settings of the storage engine.
         repair_seconds: The anti-entropy interval.
         repair_far_bytes_s: The bandwidth limit for repairs between data centres, in bytes per second.
+        repair_cpu_share: The largest share of a core that a node's background work may use.
         gossip_seconds: The gossip interval.
         tombstone_grace_seconds: The minimum time for which tombstones are kept.
         grows: Whether ``replicas`` may exceed ``nodes``, for a cluster that will grow. Otherwise it is capped.
@@ -82,6 +83,7 @@ class World:
         storage: EngineSettings = _STORAGE,
         repair_seconds: float = 2.0,
         repair_far_bytes_s: int = 0,
+        repair_cpu_share: float = 1.0,
         gossip_seconds: float = 1.0,
         tombstone_grace_seconds: float = 600.0,
         grows: bool = False,
@@ -113,6 +115,7 @@ class World:
             replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=spaces,
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
             gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,
+            repair_cpu_share=repair_cpu_share,
         )  # fmt: skip
         first = topology_of(self._config, None)
         self._site_delay = site_delay

@@ -26,7 +26,7 @@ def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def join_under_writes(mode: str, nodes: int) -> None:
     spaces = {"default": Keyspace(name="default", mode=mode, n=nodes)}
-    world = World(nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2)
+    world = World(nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2, repair_cpu_share=0.1)
     world.settle()
     client, values = world.client("n1"), {b"%d" % number: b"" for number in range(300)}
     client.put_many(values)

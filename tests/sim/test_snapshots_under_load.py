@@ -11,6 +11,8 @@ from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
 
 BUDGET_BYTES = 50_000
+SLOW = 0.1
+"""A share of a core at which a transfer is slower than the writes."""
 HOT = dict(list(VALUES.items())[:10])
 
 
@@ -31,7 +33,7 @@ def write_until(world, near, condition, seconds=20):
 
 
 def test_a_replica_moves_under_writes():
-    world = cluster("cp")
+    world = cluster("cp", repair_cpu_share=SLOW)
     (leader, _, source), _ = roles(world)
     leave(world, source)
     assert write_until(world, leader, lambda: not world.is_moving())
@@ -51,7 +53,7 @@ def test_an_emptied_follower_is_rebuilt_under_writes():
 
 
 def test_a_source_returns_to_its_budget_when_the_target_dies():
-    world = cluster("cp")
+    world = cluster("cp", repair_cpu_share=SLOW)
     (leader, _, source), target = roles(world)
     leave(world, source)
     log = replicas_of(world, source).groups[0].log

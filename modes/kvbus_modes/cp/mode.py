@@ -42,6 +42,8 @@ from kvbus_modes.cp.requests.scans import Scans
 _TOKEN = "rev"
 _TIME_JOB = "raft"
 _RAFT_FRAME_KINDS = (frames.RAFT, frames.BEATS, frames.BEAT_ANSWERS)
+_CLIENT_FRAME_KINDS = frozenset({frames.RAFT, frames.READ_INDEX, frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY})
+"""The frames that count as client load."""
 _BATCH_BITS = 38
 _RETRY_AFTER_MS = 20
 _LEADER_TRANSFER_SECONDS = 2.0
@@ -53,7 +55,7 @@ class CpMode(Mode):
     """The state machine of the CP mode on one node. See :class:`kvbus.ports.mode.Mode`."""
 
     def __init__(self, context: ModeContext) -> None:
-        self._context = context
+        self._context, self._pacer = context, context.pacer
         topology, links = context.topology, context.links
         self._keyspaces = {name: ks for name, ks in context.keyspaces.items() if ks.mode == MODE}
         self._locators = {name: Locator(topology, ks) for name, ks in self._keyspaces.items()}
@@ -244,6 +246,8 @@ class CpMode(Mode):
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         head = unpack_head(frame)
+        if head.kind in _CLIENT_FRAME_KINDS:
+            self._pacer.record_frame(frame)
         if head.kind in _RAFT_FRAME_KINDS:
             self._reads.capable_peers |= (head.flags & frames.KNOWS_READ_INDEX) << peer
             self._replicas.handle_frame(peer, head, frame, now, self._output)
@@ -262,6 +266,7 @@ class CpMode(Mode):
             self._replicas.snapshots.handle_part(peer, head.space, frame[HEAD_BYTES:], self._output, out)
         elif head.kind == frames.SNAPSHOT_ANSWER:
             self._replicas.snapshots.handle_ack(peer, head.space, frame[HEAD_BYTES:], now, out)
+            self._replicas.schedule_transfers()
         elif head.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
             self._replicas.corrupt.handle_frame(peer, head, now, out)
         elif head.kind == frames.CARRY:
@@ -270,9 +275,10 @@ class CpMode(Mode):
                 partial(self._transfer_leadership, now),
             )
             self._replicas.moves.source.handle_request(peer, head.space, transfer_request, step_down, now, out)
+            self._replicas.schedule_transfers()
         elif head.kind == frames.CARRIED:
             self._replicas.moves.target.handle_response(peer, head.space, frame[HEAD_BYTES:], now, out)
-            self._replicas.background_at = min(self._replicas.background_at, self._replicas.moves.target.due_at())
+            self._replicas.schedule_transfers()
         else:
             raise PeerProtocolError(f"unknown CP frame kind {head.kind:#x}")
 
@@ -326,6 +332,7 @@ class CpMode(Mode):
 
     def _start(self, columns: RequestColumns, now: float, out: Effects) -> None:
         count = len(columns.calls)
+        self._pacer.record_operations(count)
         if self._calls.pending + count > self._context.limits.pending_ops:
             self._context.metrics.shed_total += count
             self._calls.fail(columns, _overloaded(), out)
@@ -395,6 +402,7 @@ class CpMode(Mode):
         self._requests.begin(group_request, reply, now, self._output, out, from_peer=False)
 
     def _start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
+        self._pacer.record_operations(scan.limit)
         self._calls.pending += 1
         if self._calls.pending > self._context.limits.pending_ops:
             self._context.metrics.shed_total += 1

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from kvbus.core.links import Links
+from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus_modes.ap.repair.background import RELAXED_SECONDS, URGENT_SECONDS, BackgroundTasks, Work
+from kvbus_modes.ap.repair.background import RELAXED_SECONDS, BackgroundTasks, Work
 
 ME = NodeIndex(0)
 
@@ -19,7 +20,9 @@ def turns(count: int) -> Work:
 
 def seconds_of_ten_turns(*, urgent: bool, beside: int) -> float:
     topology = Topology.first(members=[Member(name="n1", client="", peer="", gossip="")], partitions=2, replicas=1)
-    background, now = BackgroundTasks(links=Links(ME, 1), topology=topology, new_batch=lambda: BatchId(0)), 0.0
+    pacer, now = Pacer(), 0.0
+    pacer.record_operations(1)
+    background = BackgroundTasks(links=Links(ME, 1), topology=topology, new_batch=lambda: BatchId(0), pacer=pacer)
     background.begin("work", ME, turns(10), Effects(), urgent=urgent)
     for _ in range(beside):
         background.begin("other", ME, turns(1000), Effects(), urgent=False)
@@ -30,5 +33,5 @@ def seconds_of_ten_turns(*, urgent: bool, beside: int) -> float:
 
 
 def test_urgent_task_is_not_delayed_by_the_pauses_of_other_tasks() -> None:
-    assert seconds_of_ten_turns(urgent=True, beside=2) < 32 * URGENT_SECONDS
+    assert seconds_of_ten_turns(urgent=True, beside=2) < 32 * 0.006
     assert seconds_of_ten_turns(urgent=False, beside=0) >= 10 * RELAXED_SECONDS

@@ -43,7 +43,7 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
     giving.left_over[GROUP] = None
     turns = 0
     while giving.left_over:
-        giving.remove_some(Effects())
+        giving.remove_some(giving.due_at(), Effects())
         engine.commit()
         turns += 1
     assert turns > 3

@@ -13,11 +13,13 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from kvbus.core.links import Links
+from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.ap.frames import WRITE
 from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRUPT, IN_PROGRESS, REQUESTS, URGENT
 
 
@@ -45,11 +47,15 @@ class PeerCorrupt(PeerCannotServe):
     """The peer's replica is corrupt, so asking it again does not help."""
 
 
-RELAXED_SECONDS, URGENT_SECONDS = 0.02, 0.006
-"""The pauses between time slices, for normal and for urgent tasks. A time slice takes about 1 ms.
+RELAXED_SECONDS = 0.02
+"""The shortest pause between time slices while the node has clients and no task is urgent.
 
-Tasks use up to 5% of a core, or up to a fifth of a core if replicas are known to differ.
+Periodic anti-entropy never ends while clients write, so this pause limits it to 5% of a core.
 """
+_NEXT_STEP_SECONDS = 1e-6
+"""The shortest pause of all. It lets the node receive input between any two time slices."""
+_BULK_BYTES, _BULK_SLICES = 4096, 2
+"""A WRITE of at least ``_BULK_BYTES`` counts as ``_BULK_SLICES`` time slices, because the peer must store it too."""
 _KEEPALIVE_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
 """The interval between keep-alives to a peer that awaits a response, and the timeout for a silent peer."""
 
@@ -80,12 +86,13 @@ class BackgroundTasks:
     """
 
     def __init__(
-        self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], far_bytes_s: int = 0
+        self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], pacer: Pacer, far_bytes_s: int = 0
     ) -> None:
         self._links = links
         self._topology = topology
         self._new_batch = new_batch
         self._ready: deque[_Task] = deque()
+        self._pacer = pacer
         self._next_turn = 0.0
         self._far_bytes_s = far_bytes_s
         # The time at which tasks whose peer is in a remote data centre may continue under the rate limit.
@@ -113,7 +120,10 @@ class BackgroundTasks:
         return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
 
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
-        """Handle a keep-alive or a response. A response resumes its task immediately, unless it is throttled."""
+        """Handle a keep-alive or a response. A response resumes its task immediately, unless it is throttled.
+
+        The acknowledgement of a WRITE also waits for the end of the pause, because the task may send more records.
+        """
         batch = BatchId(head.batch)
         task = self.open.get(batch)
         if task is None or task.asked != peer:
@@ -126,7 +136,7 @@ class BackgroundTasks:
             task.resume = partial(task.work.throw, PeerCorrupt() if head.flags & CORRUPT else PeerCannotServe())
         else:
             task.resume = partial(task.work.send, payload)
-        if self._is_throttled(task, now):
+        if self._is_throttled(task, now) or (head.kind != ANSWER and now < self._next_turn):
             self._ready.append(task)
         else:
             self._resume(task, now, out)
@@ -201,12 +211,11 @@ class BackgroundTasks:
             out.commit, self.has_written = out.commit or self.has_written, False
             out.traces += self.traces
             self.traces.clear()
+        is_bulk = request is not None and request.kind == WRITE and len(request.payload) >= _BULK_BYTES
         if request is None or not request.waits:
             self._ready.append(task)
-            # Use the short pause while any task is urgent. Otherwise the long pauses of other tasks would delay the
-            # urgent task.
-            is_urgent = any(each.urgent for each in self._ready)
-            self._next_turn = now + (URGENT_SECONDS if is_urgent else RELAXED_SECONDS)
+        if request is None or not request.waits or is_bulk:
+            self._pause(task, _BULK_SLICES if is_bulk else 1, now)
         if request is None:
             return
         task.asked = task.peer if request.peer is None else request.peer
@@ -215,6 +224,13 @@ class BackgroundTasks:
             task.heard_at = now
             self.open[batch] = task
         self._send(task, request.kind, request.space, batch, request.payload, now, out)
+
+    def _pause(self, task: _Task, slices: int, now: float) -> None:
+        due = self._pacer.charge(now, slices)
+        # Use the short pause while any task is urgent. Otherwise the long pauses of other tasks would delay the urgent
+        # task.
+        is_relaxed = self._pacer.has_clients and not (task.urgent or any(each.urgent for each in self._ready))
+        self._next_turn = max(due, now + (RELAXED_SECONDS if is_relaxed else _NEXT_STEP_SECONDS))
 
     def _send(
         self,

@@ -104,7 +104,7 @@ class HintedHandoff:
             self._delivered_to.setdefault(head, 0)
         self._is_due = True
         if self._delivered_to and self._me not in self._background.peers(_NAME):
-            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=not self._targets)
+            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=True)
 
     def rescan_after_rollback(self) -> None:
         """Schedule a scan of all partitions after a rollback, which may have restored removed records."""

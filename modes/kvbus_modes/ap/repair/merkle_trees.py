@@ -24,8 +24,6 @@ MAX_AGE_SECONDS = 6 * 3600.0
 """The age at which a tree expires."""
 _SLICE_KEYS = 256
 """The number of records read in one time slice, which takes about a millisecond."""
-_REBUILD_SLICES = 4
-"""The factor by which a time slice grows during a rebuild. The node then serves no reads but still coordinates."""
 _SCAN_WORK = 8
 """The cost of starting a scan, expressed as the number of records that could be read in that time."""
 _RENEWED_KEYS_A_SECOND = 4000
@@ -158,7 +156,7 @@ class MerkleTrees:
 
     def _should_yield(self, count: int) -> bool:
         self._read_since += count
-        if self._read_since < _SLICE_KEYS * (_REBUILD_SLICES if self._replica.is_filling else 1):
+        if self._read_since < _SLICE_KEYS:
             return False
         self._read_since = 0
         return True

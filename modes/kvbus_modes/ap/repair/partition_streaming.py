@@ -19,10 +19,10 @@ from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable
 from kvbus_modes.ap.replica.store import Replica
 
-_BATCH_KEYS = 256
-"""The number of records in one WRITE, which is about a millisecond of work for each of the two nodes."""
+_BATCH_KEYS = 128
+"""The number of records in one WRITE, which is about a millisecond of work for the receiver."""
 _FEW_KEYS = 512
-_BATCHES_IN_FLIGHT = 8
+_BATCHES_IN_FLIGHT = 16
 """The sender waits for an acknowledgement after this many frames."""
 
 

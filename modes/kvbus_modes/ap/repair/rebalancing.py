@@ -99,7 +99,7 @@ class Rebalancer:
 
     def _start(self, name: str, peer: NodeIndex, work: Work, out: Effects) -> None:
         if self._links.reachable() >> peer & 1 and peer not in self._background.peers(name):
-            self._background.begin(name, peer, work, out, urgent=name != _COPY)
+            self._background.begin(name, peer, work, out, urgent=True)
 
     def _other_owners(self, partition: int) -> list[NodeIndex]:
         others = self._topology.living & ~(1 << self._me)

@@ -73,7 +73,9 @@ class Replicas:
         self.groups: dict[int, Group] = {}
         self.leader_transfer = LeaderTransfer(context, self.groups)
         spaces = [keyspace for keyspace in context.keyspaces.values() if keyspace.mode == MODE]
-        self.snapshots = Snapshots(context.engine, self.groups, spaces, context.topology, context.changes)
+        self.snapshots = Snapshots(
+            context.engine, self.groups, spaces, context.topology, context.changes, context.pacer
+        )
         self._start = context.incarnation << _LOSS_BITS
         self.moves = ReplicaMoves(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
         # The groups with writes that are not durable yet.
@@ -84,6 +86,8 @@ class Replicas:
         self._earliest_poll_at = 0.0
         # The next time to run background work, such as moves and expiry. If it is infinite, the next poll runs it.
         self.background_at, self._is_moves_turn = inf, False
+        # The earliest time for the next step of the scans for expired and corrupt records.
+        self._scans_at = 0.0
         self.wall_ms = 0
         self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
         self._expiry = Expiry(context.engine, self.snapshots.key_prefixes, self.corrupt.suspect)
@@ -176,6 +180,19 @@ class Replicas:
 
     def _run_background_work(self, now: float, output: Output, out: Effects) -> None:
         """Run one short step of background work. This is scheduled separately from the polling of the groups."""
+        self.snapshots.send_due_part(now, out)
+        if now < self._scans_at:
+            self.moves.poll(now, output, out)
+        else:
+            self._run_scans_and_moves(now, output, out)
+        self.background_at = self._scans_at if now < self._scans_at else inf
+        self.schedule_transfers()
+
+    def schedule_transfers(self) -> None:
+        """Make sure that background work runs when the next part of a snapshot or of a move is due."""
+        self.background_at = min(self.background_at, self.moves.due_at(), self.snapshots.due_at)
+
+    def _run_scans_and_moves(self, now: float, output: Output, out: Effects) -> None:
         are_both_due = self.moves.is_busy and self._expiry.is_scanning
         self._is_moves_turn = not self._is_moves_turn
         if self._is_moves_turn or not are_both_due:
@@ -188,8 +205,7 @@ class Replicas:
             self._apply_blocked.pop(number, None)
             self.mark_unsynced(number)
         is_busy = self._expiry.is_scanning or self.moves.is_busy or self.corrupt.is_scanning
-        self.background_at = now + _BACKGROUND_SECONDS if is_busy else inf
-        self.background_at = min(self.background_at, self.moves.target.due_at())
+        self._scans_at = now + _BACKGROUND_SECONDS if is_busy else now
 
     def _schedule_poll(self, now: float, due_at: float) -> None:
         """Schedule the next poll. ``due_at`` is the time of the earliest timer of any group.

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from math import inf
 from struct import Struct
 from struct import error as struct_error
 from typing import NamedTuple
@@ -24,6 +25,7 @@ from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
+from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -34,6 +36,8 @@ from kvbus_modes.cp import frames
 
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
+PART_SLICES = 3
+"""The number of time slices for which the pacer is charged per part. It covers reading, sending and storing it."""
 _BACKLOG_BYTES, _BACKLOG_PART_SCALE = 16 << 20, 8
 """When the log reaches ``_BACKLOG_BYTES``, writes are outpacing the snapshot, so parts grow by the scale factor."""
 _TIMEOUT_SECONDS = 5.0
@@ -64,6 +68,12 @@ class OutgoingSnapshot:
         self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
         self.is_last = False
         self.sent_at = 0.0
+        # The earliest time at which the next part may be read.
+        self.next_at = 0.0
+
+    def pace(self, pacer: Pacer, now: float) -> None:
+        """Schedule the next part. There is no pause while writes are outpacing the snapshot."""
+        self.next_at = now if self.group.log.size_bytes >= _BACKLOG_BYTES else pacer.charge(now, PART_SLICES)
 
     def next_part(self, *, is_small: bool = False) -> bytes:
         """Return the payload of the next part. With ``is_small``, a part takes each node about a millisecond.
@@ -109,6 +119,7 @@ class Snapshots:
         spaces: Sequence[Keyspace],
         topology: Topology,
         changes: ChangeLog | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
         self._engine, self._groups, self._topology = engine, groups, topology
         self._changes = changes or ChangeLog()
@@ -116,6 +127,9 @@ class Snapshots:
         for partition, number in enumerate(topology.raft_group_of):
             self._heads.setdefault(number, []).extend(space.engine_head(partition) for space in spaces)
         self._sending: OutgoingSnapshot | None = None
+        self.pacer = pacer or Pacer()
+        # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
+        self.due_at = inf
         self._paused_until = 0.0
         # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
@@ -164,7 +178,7 @@ class Snapshots:
                 return
 
     def handle_ack(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
-        """Handle the acknowledgement of a part, and send the next part.
+        """Handle the acknowledgement of a part, and schedule the next part.
 
         Raises:
             PeerProtocolError: The acknowledgement is malformed.
@@ -175,14 +189,21 @@ class Snapshots:
         if sending is None or (peer, number) != (sending.peer, sending.group.number):
             return
         place = SnapshotPosition(*_PLACE.unpack(payload))
-        if place != sending.place:
+        if place != sending.place or self.due_at < inf:
             return
         sending.group.log.pin(peer, place.last, now)
         if sending.is_last:
             self._stop_sending(now, rest=0.0)
         else:
             sending.place = place._replace(part=place.part + 1)
-            self._send_part(sending, now, out)
+            self.due_at = sending.next_at
+            self.send_due_part(now, out)
+
+    def send_due_part(self, now: float, out: Effects) -> None:
+        """Send the next part if the pause after the previous part is over."""
+        if self._sending is not None and now >= self.due_at:
+            self.due_at = inf
+            self._send_part(self._sending, now, out)
 
     def _send_part(self, sending: OutgoingSnapshot, now: float, out: Effects) -> None:
         try:
@@ -192,13 +213,14 @@ class Snapshots:
             self._stop_sending(now)
             return
         sending.sent_at = now
+        sending.pace(self.pacer, now)
         head = pack_head(frames.SNAPSHOT, space=sending.group.number, batch=0, epoch=self._topology.epoch)
         out.send_peer(sending.peer, head + payload)
 
     def _stop_sending(self, now: float, rest: float = _TIMEOUT_SECONDS) -> None:
         assert self._sending is not None, "a snapshot is being sent"
         self._sending.close()
-        self._sending, self._paused_until = None, now + rest
+        self._sending, self._paused_until, self.due_at = None, now + rest, inf
 
     # ── the learner ──
 

@@ -129,6 +129,10 @@ class ReplicaMoves:
         """Whether any replica is being copied to this node or removed from it."""
         return bool(self.target.transfers or self.source.left_over)
 
+    def due_at(self) -> float:
+        """Return the time at which a transfer or a removal continues."""
+        return min(self.target.due_at(), self.source.due_at())
+
     def poll(self, now: float, output: Output, out: Effects) -> None:
         """Advance the incoming transfers and the removal of replicas that have moved away."""
         was_full = bool(self.source.left_over)
@@ -138,7 +142,8 @@ class ReplicaMoves:
             )
         self._record_takeovers()
         self.source.close_idle_snapshot(now)
-        self.source.remove_some(out)
+        self.source.serve_deferred(now, out)
+        self.source.remove_some(now, out)
         if was_full and not self.source.left_over:
             self.apply_topology(now, output)
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate, islice
 from math import inf
 
@@ -32,6 +33,10 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, En
 _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
 _REMOVED_KEYS = 128
 """The number of keys removed in one step, which takes about a millisecond."""
+_REMOVAL_SLICES = 2
+"""The number of time slices for which the pacer is charged per step. It covers the removal and its commit."""
+_DISK_FULL_SECONDS = 0.1
+"""The pause after a full disk has rejected a removal."""
 _IDLE_TIMEOUT_SECONDS = 5.0
 """How long a target may be silent before the source serves another target."""
 _CORRUPT_SECONDS = 60.0
@@ -72,6 +77,9 @@ class TransferSource:
         self._ranges: list[tuple[bytes, bytes]] = []
         self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
+        # A request for the next snapshot part that has arrived during the pause, and the time at which it is served.
+        self._deferred: tuple[float, Callable[[float, Effects], None]] | None = None
+        self._remove_at = 0.0
         # Maps each group whose snapshot encountered corruption to the time at which the next snapshot may be tried.
         self._corrupt: dict[int, float] = {}
 
@@ -88,6 +96,11 @@ class TransferSource:
 
         If the replica that is moving away leads its group, the callback ``step_down`` transfers the leadership.
         """
+        if self._sending is not None and self._sending[:2] == (number, peer):
+            self._deferred = None
+            if request.parts and now < (next_at := self._sending[2].next_at):
+                self._deferred = next_at, partial(self.handle_request, peer, number, request, step_down)
+                return
         group = self.stopped.get(number) or self._groups.get(number)
         if group is None or not self._has_data_for(group, request):
             # This node has nothing to send. If the target already owns the replica, the FINAL flag tells it to stop
@@ -109,6 +122,16 @@ class TransferSource:
             has_more = False
         if is_leader and not has_more and source_of(self._topology.state, number) == self._me:
             step_down(number)
+
+    def due_at(self) -> float:
+        """Return the time at which a deferred request or the next removal is due."""
+        return min(self._deferred[0] if self._deferred else inf, self._remove_at if self.left_over else inf)
+
+    def serve_deferred(self, now: float, out: Effects) -> None:
+        """Serve the deferred request for a snapshot part if the pause is over."""
+        if self._deferred is not None and now >= self._deferred[0]:
+            serve, self._deferred = self._deferred[1], None
+            serve(now, out)
 
     def _supply(
         self, peer: NodeIndex, group: Group, request: TransferRequest, flags: int, now: float, out: Effects
@@ -182,7 +205,7 @@ class TransferSource:
     def _close_snapshot(self) -> None:
         if self._sending is not None:
             self._sending[2].close()
-            self._sending = None
+            self._sending = self._deferred = None
 
     def append_failed(self) -> None:
         """Reload the durable state after a failed log append, which may have undone the latest removals."""
@@ -191,9 +214,12 @@ class TransferSource:
             group.commit = min(group.commit, group.log.durable)
             group.log.reload()
 
-    def remove_some(self, out: Effects) -> None:
-        """Remove one batch of the data left over from replicas that have moved away."""
+    def remove_some(self, now: float, out: Effects) -> None:
+        """Remove one batch of the data left over from replicas that have moved away, if the pause is over."""
+        if now < self._remove_at:
+            return
         for number in list(self.left_over)[:1]:
+            self._remove_at = now + _DISK_FULL_SECONDS
             if number != self._removed:
                 self._removed = number
                 self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.key_prefixes(number)]
@@ -205,6 +231,7 @@ class TransferSource:
                     del self.left_over[number]
                     self._corrupt.pop(number, None)
                     self.absent[number], self._removed = None, None
+                self._remove_at = self._snapshots.pacer.charge(now, _REMOVAL_SLICES)
 
     def _purge_some(self, number: int) -> bool:
         """Remove some of a group's records, and return whether none is left.
@@ -237,6 +264,7 @@ class TransferSource:
         if request.snapshot == sending.place.last and request.parts == sending.place.part + 1 and not sending.is_last:
             sending.place = sending.place._replace(part=request.parts)
             self._payload = b"\1" + sending.next_part(is_small=True)
+            sending.pace(self._snapshots.pacer, now)
             return True
         self._close_snapshot()
         return False

@@ -29,14 +29,12 @@ from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
-from kvbus_modes.cp.raft.snapshots import Snapshots, read_part
+from kvbus_modes.cp.raft.snapshots import PART_SLICES, Snapshots, read_part
 from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, TransferRequest, read_entries
 
 _RETRY_SECONDS = 1.0
 """How long the target waits for a response before it retries."""
 _POLL_SECONDS = 0.1
-_PAUSE_SECONDS = 0.03
-"""The pause after each part of a snapshot, which lets both nodes serve client requests."""
 
 
 class IncomingReplica:
@@ -191,7 +189,7 @@ class TransferTarget:
         with _catch_corruption(copy, out):
             if payload[:1] == b"\1":
                 self._store_snapshot_part(number, copy, payload[1:])
-                copy.ask_at = now + _PAUSE_SECONDS
+                copy.ask_at = self._snapshots.pacer.charge(now, PART_SLICES)
             else:
                 self._store_entries(number, copy, payload, now)
             copy.empty_sources = copy.empty_sources & ~(1 << peer) | copy.is_source_empty << peer
