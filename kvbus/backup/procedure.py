@@ -49,6 +49,7 @@ class _Pinned(NamedTuple):
     pin: bytes
     partitions: Sequence[int]
     stale: Sequence[int]
+    keyspaces: Mapping[str, Reply]
     failure: str
 
 
@@ -70,7 +71,7 @@ class Backup:
         self._options, self._progress = options, progress
         self._pin_numbers = count()
         self._exported: dict[str, dict[int, _Exported]] = {}
-        self._generations: dict[str, int] = {}
+        self._keyspaces: dict[str, Reply] = {}
         self._partitions = 0
 
     def run(self) -> Procedure[dict[str, KeyspaceBackup]]:
@@ -79,27 +80,55 @@ class Backup:
         Raises:
             ClientError: The backup cannot give its guarantees. The message names the cause.
         """
-        first = yield from self._first_survey()
-        keyspaces = self._select(first)
-        self._partitions, self._exported = first.partitions, {name: {} for name in keyspaces}
-        self._generations = {name: each["generation"] for name, each in keyspaces.items()}
-        grouped = [name for name, each in keyspaces.items() if first.capabilities(each["mode"]).uses_raft_groups]
-        if grouped:
-            yield from self._back_up_groups(grouped, keyspaces[grouped[0]]["mode"], first)
-        for name, keyspace in keyspaces.items():
-            if name not in grouped:
-                yield from self._back_up_partitions(name, keyspace["mode"], first)
-        return {name: self._entry(keyspace, self._exported[name]) for name, keyspace in keyspaces.items()}
+        first = yield from self._survey_until(lambda found: bool(found.replies))
+        if not first.replies:
+            node, error = next(iter(first.errors.items()), ("", None))
+            raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
+        self._partitions = first.partitions
+        yield from self._back_up_missing(first)
+        if first.errors and not self._options.keyspaces:
+            yield from self._back_up_missing((yield from self._confirming_survey()))
+        return {name: self._entry(self._keyspaces[name], self._exported[name]) for name in sorted(self._exported)}
 
-    def _first_survey(self) -> Procedure[Survey]:
+    def _survey_until(self, is_enough: Callable[[Survey], bool]) -> Procedure[Survey]:
+        """Return the first survey that is enough, or the last one if there is none."""
         found = yield from survey()
         for _ in range(_ROUNDS):
-            if found.replies:
-                return found
+            if is_enough(found):
+                break
             yield Sleep(_RETRY_SECONDS)
             found = yield from survey()
-        node, error = next(iter(found.errors.items()), ("", None))
-        raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
+        return found
+
+    def _confirming_survey(self) -> Procedure[Survey]:
+        """Ask for the keyspaces again, because the members that answered at first may have had an old topology."""
+
+        def is_enough(found: Survey) -> bool:
+            return len(found.replies) >= (1 if self._options.allows_stale else len(found.errors))
+
+        found = yield from self._survey_until(is_enough)
+        if not is_enough(found):
+            raise NoQuorum(
+                f"too few members answered to confirm the list of keyspaces{found.absences()}; start these members, or "
+                "name the keyspaces with --ks"
+            )
+        return found
+
+    def _back_up_missing(self, found: Survey) -> Procedure[None]:
+        """Back up the selected keyspaces that the backup lacks. A keyspace with Raft groups restarts all of those."""
+        selected = self._select(found)
+        missing = [name for name in selected if name not in self._exported]
+        grouped = {name: each for name, each in selected.items() if found.capabilities(each["mode"]).uses_raft_groups}
+        self._begin({name: selected[name] for name in missing})
+        if any(name in grouped for name in missing):
+            yield from self._back_up_groups(grouped, found)
+        for name in missing:
+            if name not in grouped:
+                yield from self._back_up_partitions(name, selected[name]["mode"], found)
+
+    def _begin(self, keyspaces: Mapping[str, Reply]) -> None:
+        self._keyspaces |= keyspaces
+        self._exported |= {name: {} for name in keyspaces}
 
     def _select(self, found: Survey) -> dict[str, Reply]:
         existing = found.keyspaces
@@ -115,8 +144,10 @@ class Backup:
                 )
         return selected
 
-    def _back_up_groups(self, names: Sequence[str], mode: str, found: Survey) -> Procedure[None]:
-        """Back up the keyspaces that share the Raft groups."""
+    def _back_up_groups(self, keyspaces: Mapping[str, Reply], found: Survey) -> Procedure[None]:
+        """Back up the keyspaces that share the Raft groups, including those that were added before the snapshot."""
+        names = list(keyspaces)
+        mode = keyspaces[names[0]]["mode"]
         failure = hint = ""
         for attempt in range(_ATTEMPTS):
             if attempt:
@@ -128,14 +159,19 @@ class Backup:
             if failure:
                 yield Parallel([self._unpin(pinned, names[0]) for pinned in pins])
                 continue
-            errors = yield Parallel([self._export(pinned, names) for pinned in pins])
+            added = {name: each for pinned in pins for name, each in pinned.keyspaces.items()}
+            captured = {**keyspaces} if self._options.keyspaces else {**added, **keyspaces}
+            self._exported = {
+                name: each for name, each in self._exported.items() if self._keyspaces[name]["mode"] != mode
+            }
+            self._begin(captured)
+            errors = yield Parallel([self._export(pinned, sorted(captured)) for pinned in pins])
             if not any(errors):
                 return
             error: ClientError = next(filter(None, errors))
             if isinstance(error, Corrupt):
                 raise error
             failure, hint = error.message, ""
-            self._exported |= {name: {} for name in names}
         raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
 
     def _wait_for_leaders(self, mode: str, found: Survey) -> Procedure[dict[int, list[str]]]:
@@ -226,10 +262,10 @@ class Backup:
         while True:
             reply = yield ask
             if isinstance(reply, ClientError):
-                return _Pinned(node, pin, (), (), f"{node}: {reply.message}")
+                return _Pinned(node, pin, (), (), {}, f"{node}: {reply.message}")
             if not reply.get("pending"):
                 failure = f"{node}: {reply['reason']}" if len(reply["partitions"]) < len(partitions) else ""
-                return _Pinned(node, pin, reply["partitions"], reply["stale"], failure)
+                return _Pinned(node, pin, reply["partitions"], reply["stale"], reply["keyspaces"], failure)
 
     def _export(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
         """Store all partitions of a pin and release the pin. Stop at the first error, and return it."""
@@ -241,7 +277,7 @@ class Backup:
         storing: list[Procedure[None]] = []
         for keyspace, partition in product(keyspaces, pinned.partitions):
             # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
-            place = {"ks": keyspace, "generation": self._generations[keyspace], "partition": partition}
+            place = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
             exported, after = _Exported(keyspace, partition, partition in pinned.stale), b""
             while True:
                 ask = Ask(pinned.node, "export", {**place, "pin": pinned.pin, "after": after}, _DEADLINE_MS)

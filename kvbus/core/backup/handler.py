@@ -67,7 +67,7 @@ class Exports:
             if pin.unsynced is not None:
                 self._check_durable(pin, tick)
             if pin.waiting is not None and (pin.prepared is not None or tick.now >= pin.waiting[1]):
-                _answer_waiting(pin, out)
+                self._answer_waiting(pin, out)
             if pin.exporting is not None and tick.now >= self._next_slice_at:
                 self._read_slice(pin, pin.exporting, tick, out)
                 # The other pins go first in the next step.
@@ -109,7 +109,7 @@ class Exports:
                 raise Overloaded(f"this node already has {_MAX_PINS} pins; wait for the other backups to finish")
             pin = self.pins[pin_id] = Pin(exporter=self._exporter(keyspace), used_at=now)
             pin.exporter.prepare(request, partial(self._take_snapshot, pin_id, pin, keyspace), now, out)
-        _answer_waiting(pin, out)
+        self._answer_waiting(pin, out)
         pin.used_at, pin.waiting = now, (call, now + _PENDING_SECONDS)
 
     def _take_snapshot(self, pin_id: bytes, pin: Pin, keyspace: Keyspace, prepared: Prepared) -> None:
@@ -132,6 +132,18 @@ class Exports:
             pin.prepared, pin.unsynced = pin.unsynced, None
         elif tick.append_failed:
             pin.prepared, pin.unsynced = Prepared((), reason="the node's disk is full"), None
+
+    def _answer_waiting(self, pin: Pin, out: Effects) -> None:
+        if pin.waiting is None:
+            return
+        (call, _), pin.waiting = pin.waiting, None
+        if pin.prepared is None:
+            _reply(call, {"pending": True}, out)
+        else:
+            partitions, stale, reason = pin.prepared
+            keyspaces = {name: self._describe(keyspace) for name, keyspace in pin.keyspaces.items()}
+            fields = {"partitions": list(partitions), "stale": list(stale), "reason": reason}
+            _reply(call, {**fields, "keyspaces": keyspaces}, out)
 
     def _export(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
         pin = self.pins.get(_pin_id(fields))
@@ -198,17 +210,6 @@ class Exports:
         if not items or not all(type(each) is int and 0 <= each < count for each in items):
             raise BadRequest(f"partitions must be an array of integers from 0 to {count - 1}")
         return list(dict.fromkeys(cast("list[int]", items)))
-
-
-def _answer_waiting(pin: Pin, out: Effects) -> None:
-    if pin.waiting is None:
-        return
-    (call, _), pin.waiting = pin.waiting, None
-    if pin.prepared is None:
-        _reply(call, {"pending": True}, out)
-    else:
-        partitions, stale, reason = pin.prepared
-        _reply(call, {"partitions": list(partitions), "stale": list(stale), "reason": reason}, out)
 
 
 def _reply(call: Call, fields: dict[str, object], out: Effects) -> None:

@@ -1,0 +1,47 @@
+"""A backup includes keyspaces that were missing from its first survey of the members."""
+
+from random import Random
+
+import pytest
+
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.steps import Ask, Parallel, single
+from kvbus.errors import RequestTimeout
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from tests.sim.test_backup import cluster, fill, perform
+from tests.sim.test_members import ask
+
+
+def back_up_after(world, first_survey, **options):
+    """Run a backup whose first survey has the given replies, and return the number of keys in each keyspace."""
+    procedure = Backup(BackupOptions(run_id=b"run", **options), lambda done, total: None).run()
+    next(procedure)
+    procedure.send(ask(world, "n1", "topology"))
+    results = []
+    SimulatedDriver(world, Random(1)).run(procedure, results.append, first_survey)
+    world.timeline.run(200, until=lambda: bool(results))
+    if isinstance(results[0], Exception):
+        raise results[0]
+    return {name: entry.keys for name, entry in results[0].items()}
+
+
+def replies_before_adding(world, mode):
+    replies = perform(world, single(Parallel([single(Ask(name, "backup", {}, 1000)) for name in world.members()])))
+    perform(world, single(Ask("n1", "keyspace", {"name": "users", "mode": mode}, 10_000)))
+    world.timeline.run(2)
+    fill(world, "users", 5)
+    return replies
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_keyspace_is_included_although_only_a_lagging_member_answered_at_first(mode):
+    world = cluster()
+    replies = [replies_before_adding(world, mode)[0], RequestTimeout("no reply"), RequestTimeout("no reply")]
+    assert back_up_after(world, replies) == {"bank": 0, "default": 0, "users": 5}
+
+
+def test_cp_keyspace_that_is_added_before_the_snapshot_is_included_unless_others_are_selected():
+    world = cluster()
+    replies = replies_before_adding(world, "cp")
+    assert back_up_after(world, replies) == {"bank": 0, "default": 0, "users": 5}
+    assert back_up_after(world, replies, keyspaces=["bank"]) == {"bank": 0}
