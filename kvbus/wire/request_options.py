@@ -52,8 +52,10 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
+                # A client rewrites the value if touch is unsupported, but not if only one of its fields is.
+                details = {"field": name} if op == "touch" else {}
                 raise Unsupported(
-                    f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field", details={"field": name}
+                    f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field", details=details
                 )
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)

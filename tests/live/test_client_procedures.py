@@ -21,7 +21,8 @@ def test_clients_and_pipeline_have_the_same_signatures() -> None:
     blocking, asynchronous, pipelined = parameters(Client), parameters(AsyncClient), parameters(Pipeline)
     del blocking["pipeline"]
     assert asynchronous == blocking
-    assert pipelined == {name: blocking[name] for name in KEY_KINDS}
+    # A pipeline sends single requests, and touch may need several when it falls back to rewriting the value.
+    assert pipelined == {name: blocking[name] for name in KEY_KINDS - {"touch"}}
 
 
 def test_stop_iteration_from_a_merge_function_reaches_the_caller() -> None:
