@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -49,8 +50,12 @@ class PageWriter:
         Raises:
             ClientError: A write failed permanently, or still failed after all retries.
         """
+        written = set[bytes]() if self._if_absent else await self._write_plain(page)
+        self.counts.restored += len(written)
+        if len(written) == len(page.keys):
+            return
         now_ms = time_ns() // 1_000_000
-        rows = map(_Row, page.keys, page.values, page.expiries_ms)
+        rows = (row for row in map(_Row, page.keys, page.values, page.expiries_ms) if row.key not in written)
         selected = [row for row in rows if row.key.startswith(self._prefix) and row.key != MARKER_KEY]
         first: dict[bytes, _Row] = {}
         siblings: list[_Row] = []
@@ -65,6 +70,19 @@ class PageWriter:
         # A put with an empty context replaces nothing. If a retry stores a sibling twice, reads return it once.
         await with_retries([partial(self._put, row, b"") for row in siblings])
         self.counts.restored += len(first)
+
+    async def _write_plain(self, page: Page) -> set[bytes]:
+        """Write the keys without siblings or expiry in one batch, and return those that reached their quorum."""
+        siblings = Counter(page.keys)
+        plain = {
+            key: value
+            for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
+            if not expiry_ms and siblings[key] == 1 and key.startswith(self._prefix)
+        }
+        plain.pop(MARKER_KEY, None)
+        replies = await self._client.put_many(plain, keyspace=self._keyspace, raise_on_error=False)
+        outcomes = zip(plain, replies, strict=True)
+        return {key for key, reply in outcomes if not (isinstance(reply, ClientError) or reply.degraded)}
 
     async def _write_absent(self, rows: Sequence[_Row], siblings: Sequence[_Row]) -> None:
         """Write the keys that a read does not find, with the read's context or revision as the condition."""
