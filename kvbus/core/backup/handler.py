@@ -25,6 +25,10 @@ _PENDING_SECONDS = 1.0
 """The time after which ``admin.pin`` is answered although the preparation has not finished."""
 _SLICE_SECONDS = 0.002
 """The interval between slices of records, which limits exports to about a quarter of the event loop's time."""
+_SLICE_RECORDS, _BUSY_SLICE_RECORDS = 256, 48
+"""The number of records in a slice on an idle node (about 0.5 ms) and on a node that serves clients (about 0.1 ms)."""
+_BUSY_SECONDS = 1.0
+"""The time for which a node counts as busy after a client's operation."""
 
 Fields = Mapping[str, object]
 
@@ -37,7 +41,7 @@ class Exports:
     ) -> None:
         self._context, self._modes, self._capabilities = context, modes, capabilities
         self.pins: dict[bytes, Pin] = {}
-        self._next_slice_at = 0.0
+        self._next_slice_at = self._busy_until = 0.0
 
     def handle(self, request: NodeRequest, now: float, out: Effects) -> None:
         """Start one of ``BACKUP_OPERATIONS``.
@@ -63,6 +67,8 @@ class Exports:
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Answer the requests that wait for a pin, read one slice of records, and release expired pins."""
+        if tick.requests:
+            self._busy_until = tick.now + _BUSY_SECONDS
         for pin_id, pin in list(self.pins.items()):
             if pin.unsynced is not None:
                 self._check_durable(pin, tick)
@@ -170,8 +176,9 @@ class Exports:
 
     def _read_slice(self, pin: Pin, call: Call, tick: Tick, out: Effects) -> None:
         reader = cast("PageReader", pin.reader)
+        records = _BUSY_SLICE_RECORDS if tick.now < self._busy_until else _SLICE_RECORDS
         try:
-            if reader.read_slice(pin.exporter, tick.wall_ms):
+            if reader.read_slice(pin.exporter, tick.wall_ms, records):
                 self._next_slice_at = tick.now + _SLICE_SECONDS
         except CorruptionError as error:
             self._context.metrics.damaged_reads_total += 1

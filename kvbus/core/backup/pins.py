@@ -13,9 +13,8 @@ from kvbus.ports.export import Exporter, Prepared
 
 PAGE_RECORDS = 2048
 _PAGE_BYTES = 1 << 20
-SLICE_RECORDS = 256
-"""The number of records that are read in one step of the node, which takes about half a millisecond."""
-_SLICE_BYTES = 1 << 18
+_RECORD_BYTES = 1 << 10
+"""A slice with records above this average size ends early."""
 
 
 class PageReader:
@@ -41,18 +40,18 @@ class PageReader:
         """Whether the current page is ready to be sent. Deleted and expired records count towards its limits."""
         return self.is_exhausted or self._count >= PAGE_RECORDS or self._size >= _PAGE_BYTES
 
-    def read_slice(self, exporter: Exporter, wall_ms: int) -> bool:
-        """Add a slice of records to the current page, and return whether the slice had any.
+    def read_slice(self, exporter: Exporter, wall_ms: int, records: int) -> bool:
+        """Add up to ``records`` records to the current page, and return whether the slice had any.
 
         Raises:
             CorruptionError: A block of the snapshot is corrupt.
         """
         pairs: list[tuple[bytes, bytes]] = []
-        size = 0
+        size, records = 0, min(records, PAGE_RECORDS - self._count)
         for pair in self._records:
             pairs.append(pair)
             size += len(pair[0]) + len(pair[1])
-            if len(pairs) == SLICE_RECORDS or size >= _SLICE_BYTES:
+            if len(pairs) == records or size >= records * _RECORD_BYTES:
                 break
         else:
             self.is_exhausted = True
