@@ -181,6 +181,24 @@ def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path
         assert (client.topology()["epoch"], "never" in client.hello()["keyspaces"]) == (epoch, False)
 
 
+def test_ctrl_c_reports_that_the_restore_is_unfinished(single, tmp_path):
+    fill(single, "default", 20_000, b"e/")
+    kvbus(single, "backup", tmp_path, "--ks", "default")
+    kvbus(single, "keyspace", "add", "stopped")
+    # A shell that runs the tests in the background ignores SIGINT, and the command would inherit that.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    restore = started(single, "restore", tmp_path, "--ks", "default", "--into", "stopped")
+    signal.signal(signal.SIGINT, previous)
+    with Client(single.addresses, keyspace="stopped") as client, restore:
+        wait_for(lambda: next(iter(client.scan(b"e/", page_keys=1)), None))
+        restore.send_signal(signal.SIGINT)
+        said = restore.communicate(timeout=30)[0]
+    assert (restore.returncode, said) == (
+        130,
+        "interrupted; the restore is unfinished, so run the same command again\n",
+    )
+
+
 def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
     original = fill(single, "default", 20_000, b"d/")
     kvbus(single, "backup", tmp_path, "--ks", "default")

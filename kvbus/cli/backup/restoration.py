@@ -27,6 +27,7 @@ from kvbus.errors import BadRequest, ClientError, NoQuorum, TooLarge
 
 _PAGES_IN_FLIGHT = 3
 _DEADLINE_MS = 15_000
+_ADVICE = "the restore is unfinished, so run the same command again"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -62,8 +63,10 @@ class Restoration:
                 try:
                     return await self._write(client)
                 except ClientError as error:
-                    advice = "the restore is unfinished, so run the same command again"
-                    raise type(error)(f"{error.message}; {advice}", definite=error.definite) from error
+                    raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
+                except asyncio.CancelledError:
+                    print_stderr(f"interrupted; {_ADVICE}")
+                    raise
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]

@@ -92,6 +92,7 @@ def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
         ConfigError: The location is invalid, or a setting or the package for S3 is missing.
     """
     if location and "://" not in location:
+        _check_directory(Path(location))
         return DirectoryStore(Path(location))
     if not location.startswith("s3://"):
         raise ConfigError(f"{location!r} is not a place for backups; name a directory or s3://BUCKET/PREFIX")
@@ -100,6 +101,13 @@ def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
     except ImportError as error:
         raise ConfigError("s3:// needs the package obstore; install kvbus with the extra s3: kvbus[s3]") from error
     return BucketStore(location, environment)
+
+
+def _check_directory(path: Path) -> None:
+    if path.is_file():
+        raise ConfigError(f"{path} is a file; name a directory for backups, or use kvbus load to read a dump")
+    if (path / "node.json").exists() and (path / "STAMP").exists():
+        raise ConfigError(f"{path} is the data directory of a node; name a separate directory for backups")
 
 
 def _make_directory(directory: Path) -> None:
