@@ -6,20 +6,30 @@ import json
 import signal
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, NoReturn
 
 import typer
 from rich.console import Console
 
+from benchmarks import slow_disks
 from benchmarks.bars import BARS, Bar, scenarios
 from benchmarks.closed_loop import Run, measure
 from benchmarks.machine import STOLEN_PERCENT, facts
-from benchmarks.measurement import KEYS, VALUE_BYTES, BenchmarkError, Scenario, display_name
+from benchmarks.measurement import (
+    KEYS,
+    OPEN_LOOP_PUT_SHARE,
+    OPEN_LOOP_RATE,
+    VALUE_BYTES,
+    BenchmarkError,
+    Scenario,
+    display_name,
+)
 from benchmarks.processes import CHECKOUT, Children
 from benchmarks.report import BarRow, bar_rows, document, scenario_rows
-from benchmarks.tables import print_bars, print_scenarios
+from benchmarks.tables import print_bars, print_scenarios, print_slow_disks
 
 _FULL = (5, 3.0)
 _QUICK = (2, 1.5)
@@ -34,6 +44,10 @@ _NOTES = (
     "Each ratio is calculated per round, and the result is the median of {rounds} rounds of {seconds:g} s. "
     "A wide range suggests other load on this machine.",
 )
+_DISK_NOTE = (
+    f"Slow disks: each case runs once for {slow_disks.SECONDS:g} s, with {OPEN_LOOP_RATE} requests per second to all "
+    f"three nodes, of which {OPEN_LOOP_PUT_SHARE:.0%} are puts. The stalled etcd member is a follower."
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -42,20 +56,22 @@ class Plan:
 
     scenarios: list[Scenario]
     bars: list[Bar]
+    disk_cases: list[slow_disks.DiskCase]
     rounds: int
     seconds: float
 
     @classmethod
     def choose(cls, only: str | None, rounds: int, seconds: float) -> Plan:
-        """Select the targets whose names contain ``only``, and the scenarios that they need. None selects all."""
+        """Select the targets and slow-disk cases whose names contain ``only``. None selects all scenarios."""
+        cases = [case for case in slow_disks.CASES if only is None or only in case.name]
         if only is None:
-            return cls(scenarios=scenarios(), bars=list(BARS), rounds=rounds, seconds=seconds)
+            return cls(scenarios=scenarios(), bars=list(BARS), disk_cases=cases, rounds=rounds, seconds=seconds)
         bars = [bar for bar in BARS if only in bar.name or only in display_name(bar.name)]
-        if not bars:
-            names = "; ".join(display_name(bar.name) for bar in BARS)
+        if not bars and not cases:
+            names = "; ".join(display_name(each.name) for each in BARS + slow_disks.CASES)
             raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
         needed = [scenario for scenario in scenarios() if any(scenario in (bar.ours, bar.theirs) for bar in bars)]
-        return cls(scenarios=needed, bars=bars, rounds=rounds, seconds=seconds)
+        return cls(scenarios=needed, bars=bars, disk_cases=cases, rounds=rounds, seconds=seconds)
 
 
 def main(
@@ -81,16 +97,13 @@ def main(
     machine = facts(folder)
     console.print("  ".join(f"{name} {value}" for name, value in machine.items()), highlight=False)
     run = Run()
+    say = partial(console.print, style="dim", highlight=False, markup=False)
     try:
-        with tempfile.TemporaryDirectory(dir=folder) as place, Children(Path(place)) as children:
-            measure(
-                plan.scenarios,
-                children,
-                rounds=plan.rounds,
-                seconds=plan.seconds,
-                say=lambda line: console.print(line, style="dim", highlight=False, markup=False),
-                run=run,
-            )
+        if plan.scenarios:
+            with tempfile.TemporaryDirectory(dir=folder) as place, Children(Path(place)) as children:
+                measure(plan.scenarios, children, rounds=plan.rounds, seconds=plan.seconds, say=say, run=run)
+        if plan.disk_cases:
+            slow_disks.measure(plan.disk_cases, folder, say=say, run=run)
     except BenchmarkError as error:
         console.print(str(error), style="red", markup=False)
         sys.exit(2)
@@ -104,11 +117,16 @@ def main(
 
 def _report(console: Console, plan: Plan, run: Run, machine: dict[str, object], json_file: Path | None) -> list[BarRow]:
     rows = bar_rows(plan.bars, run.results)
-    print_scenarios(console, scenario_rows(run.results))
-    print_bars(console, rows, title="kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)")
+    if plan.scenarios:
+        print_scenarios(console, scenario_rows(run.results))
+        title = "kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)"
+        print_bars(console, rows, title=title)
+    if run.disk_results:
+        print_slow_disks(console, run.disk_results)
+        console.print(_DISK_NOTE, style="dim", highlight=False)
     for name, reason in run.skipped.items():
         console.print(f"{name} was not measured: {reason}", markup=False)
-    for note in _NOTES:
+    for note in _NOTES if plan.scenarios else ():
         text = note.format(keys=KEYS, value=VALUE_BYTES, rounds=plan.rounds, seconds=plan.seconds)
         console.print(text, style="dim", highlight=False)
     if run.disturbed:
@@ -124,7 +142,8 @@ def _report(console: Console, plan: Plan, run: Run, machine: dict[str, object], 
             "rounds": plan.rounds, "seconds": plan.seconds, "keys": KEYS, "value_bytes": VALUE_BYTES,
             "idle_percent": run.idle_percent, "disturbed": run.disturbed,
         }  # fmt: skip
-        report = document(machine, settings, run.results, rows, {str(k): v for k, v in run.skipped.items()})
+        report = document(machine, settings, run.results, rows, run.skipped)
+        report["slow_disks"] = [asdict(result) for result in run.disk_results]
         json_file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
     return rows
 

@@ -8,6 +8,7 @@ from typing import Literal
 from benchmarks.measurement import Op, Scenario, SystemName, Way
 
 _OUTSTANDING = (1, 64, 512)
+_OPS: tuple[Op, ...] = ("put", "get")
 _CP_WORKLOADS: tuple[tuple[Op, int], ...] = (("put", 64), ("put", 512), ("get", 64))
 
 
@@ -126,6 +127,17 @@ BARS = (
     ),
     *(
         Bar(
+            name=f"CP {op} p50 / etcd {op} p50, 1 (less is better)",
+            ours=_kvbus_cp(op, 1),
+            theirs=_etcd(op, 1),
+            floor=1.2,
+            goal=0.8,
+            figure="p50_us",
+        )
+        for op in _OPS
+    ),
+    *(
+        Bar(
             name=f"CP {op} / etcd {op}, {outstanding}",
             ours=_kvbus_cp(op, outstanding),
             theirs=_etcd(op, outstanding),
@@ -153,12 +165,11 @@ BARS = (
 def scenarios() -> list[Scenario]:
     """Return all scenarios, ordered so that scenarios that are compared with each other are adjacent."""
     found: list[Scenario] = []
-    kinds: tuple[Op, ...] = ("put", "get")
     systems: tuple[SystemName, ...] = ("etcd", "kvbus")
     for outstanding in _OUTSTANDING:
-        for op in kinds:
+        for op in _OPS:
             found += [Scenario(system, op, outstanding) for system in systems]
-            if (op, outstanding) in _CP_WORKLOADS:
+            if outstanding == 1 or (op, outstanding) in _CP_WORKLOADS:
                 found.append(_kvbus_cp(op, outstanding))
             if outstanding > 1:
                 found.append(_kvbus(op, outstanding, "unpacked"))

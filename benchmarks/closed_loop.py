@@ -11,7 +11,7 @@ from benchmarks.echo import Echo
 from benchmarks.etcd import Etcd
 from benchmarks.kvbus_cluster import Kvbus, KvbusCp
 from benchmarks.machine import cpu_seconds, least_disturbed
-from benchmarks.measurement import Sample, Scenario, System, SystemName
+from benchmarks.measurement import DiskResult, Sample, Scenario, System, SystemName
 from benchmarks.processes import Children
 from benchmarks.redis import Redis
 
@@ -30,7 +30,8 @@ class Run:
     """
 
     results: dict[Scenario, list[Sample]] = field(default_factory=dict[Scenario, list[Sample]])
-    skipped: dict[SystemName, str] = field(default_factory=dict[SystemName, str])
+    disk_results: list[DiskResult] = field(default_factory=list[DiskResult])
+    skipped: dict[str, str] = field(default_factory=dict[str, str])
     idle_percent: dict[SystemName, float] = field(default_factory=dict[SystemName, float])
     disturbed: int = 0
 

@@ -1,4 +1,4 @@
-"""A closed-loop load generator on plain sockets: ``python -m benchmarks.dealer_load ADDRESS,…``.
+"""A load generator on plain sockets: ``python -m benchmarks.dealer_load ADDRESS,…``.
 
 It represents a minimal client in any language. It has one DEALER socket per node and uses only the documented protocol,
 with no routing table, batching or causal context. Requests go to the nodes in round-robin order, so every node
@@ -19,7 +19,16 @@ import cbor2
 import zmq
 
 from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
+from benchmarks.measurement import (
+    KEYS,
+    OPEN_LOOP_KEYS,
+    OPEN_LOOP_PUT_SHARE,
+    OPEN_LOOP_RATE,
+    VALUE_BYTES,
+    WARMUP_SECONDS,
+    BenchmarkError,
+    Sample,
+)
 
 BATCH_KEYS = 16
 """The number of keys in each ``mput``."""
@@ -46,13 +55,13 @@ class DealerLoad:
         self._ids = 0
         self._random = Random().random
 
-    def fill(self) -> None:
-        """Write every key once.
+    def fill(self, keys: int) -> None:
+        """Write the first ``keys`` keys once.
 
         Raises:
             BenchmarkError: A put failed, or a node did not respond.
         """
-        for first in range(0, KEYS, _FILL_BATCH_KEYS):
+        for first in range(0, keys, _FILL_BATCH_KEYS):
             self._send("mput", _KEYS[first : first + _FILL_BATCH_KEYS])
             ready = self._poller.poll(_TIMEOUT_MS)
             failures = _failures(self._receive(ready[0][0])[0]) if ready else ["a node did not respond"]
@@ -82,6 +91,34 @@ class DealerLoad:
                 if now < end:
                     self._send(op, self._random_keys(batch))
         return Sample.of(latencies_us, seconds, errors, last_error)
+
+    def measure_open_loop(self, seconds: float) -> dict[str, Sample]:
+        """Send gets and puts at random times for ``seconds``, and return a sample for each of the two operations."""
+        random = Random()
+        ops: dict[int, str] = {}
+        latencies_us: dict[str, list[float]] = {"get": [], "put": []}
+        errors: dict[str, list[str]] = {"get": [], "put": []}
+        due = perf_counter()
+        end = due + seconds
+        while (due < end or ops) and perf_counter() < end + _TIMEOUT_MS / 1000:
+            while due <= perf_counter() and due < end:
+                op = "put" if random.random() < OPEN_LOOP_PUT_SHARE else "get"
+                self._send(op, [_KEYS[random.randrange(OPEN_LOOP_KEYS)]])
+                ops[self._ids] = op
+                due += random.expovariate(OPEN_LOOP_RATE)
+            # The poller counts whole milliseconds. Rounding down would make this loop spin.
+            ready = self._poller.poll(max(int((due - perf_counter()) * 1000), 0) + 1)
+            for reply, sent_at in self._pending_replies(ready):
+                op = ops.pop(reply["id"])
+                if failed := _failures(reply):
+                    errors[op].append(str(failed[0]))
+                else:
+                    latencies_us[op].append((perf_counter() - sent_at) * 1e6)
+        if ops:
+            raise BenchmarkError(f"{len(ops)} requests got no reply for ten seconds")
+        return {
+            op: Sample.of(latencies_us[op], seconds, len(errors[op]), "".join(errors[op][-1:])) for op in latencies_us
+        }
 
     def _random_keys(self, count: int) -> list[bytes]:
         first = int(self._random() * (KEYS - count + 1))
@@ -114,14 +151,16 @@ def _failures(reply: dict[str, Any]) -> list[object]:
 
 
 async def serve(addresses: str) -> None:
-    """Serve the commands ``{op: fill}`` and ``{op: get | put | mput, outstanding, seconds}``."""
+    """Serve the commands ``{op: fill, keys}``, ``{op: mixed, seconds}`` and ``{op: OP, outstanding, seconds}``."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     load = DealerLoad(context, addresses)
 
-    async def answer(request: Request) -> Sample | None:
+    async def answer(request: Request) -> Sample | dict[str, Sample] | None:
         if request["op"] == "fill":
-            load.fill()
+            load.fill(int(number(request, "keys")))
             return None
+        if request["op"] == "mixed":
+            return load.measure_open_loop(number(request, "seconds"))
         return load.measure(str(request["op"]), int(number(request, "outstanding")), number(request, "seconds"))
 
     await serve_requests(answer)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
 from subprocess import Popen
 
 from benchmarks.go_driver import GoDriver, has_go, has_package
-from benchmarks.measurement import Sample, Scenario, SystemName
+from benchmarks.measurement import KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName
 from benchmarks.processes import HOST, Children, free_ports
 
 _MEMBERS = 3
@@ -22,6 +25,7 @@ class Etcd:
         self._children = children
         self._driver: GoDriver | None = None
         self._pids: list[int] = []
+        self._clients: list[str] = []
 
     def missing(self) -> str | None:
         """Report which of etcd, the Go compiler and etcd's Go client are not installed."""
@@ -31,12 +35,12 @@ class Etcd:
             return None
         return f"no {', no '.join(absent)}; on Debian: apt-get install etcd-server golang-go golang-etcd-server-dev"
 
-    def start(self) -> None:
-        """Build the load generator, start three members and write every key once."""
+    def start(self, keys: int = KEYS) -> None:
+        """Build the load generator, start three members and write ``keys`` keys once."""
         first = free_ports(2 * _MEMBERS)
-        clients = [f"{HOST}:{first + 2 * number}" for number in range(_MEMBERS)]
+        clients = self._clients = [f"{HOST}:{first + 2 * number}" for number in range(_MEMBERS)]
         peers = [f"http://{HOST}:{first + 2 * number + 1}" for number in range(_MEMBERS)]
-        self._driver = GoDriver("etcd", self._children.folder, clients)
+        self._driver = GoDriver("etcd", self._children.folder, clients, keys)
         together = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
         members: dict[str, Popen[bytes]] = {}
         for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
@@ -57,6 +61,22 @@ class Etcd:
         """Measure one scenario. The gets are linearizable."""
         assert self._driver is not None
         return self._driver.measure(scenario.op, scenario.outstanding, seconds)
+
+    def start_for_open_loop(self) -> None:
+        """Start three members and write the keys of the open-loop load."""
+        self.start(OPEN_LOOP_KEYS)
+
+    def measure_open_loop(self, seconds: float) -> tuple[Sample, Sample]:
+        """Return the samples of the gets and of the puts. The requests go to all members."""
+        assert self._driver is not None
+        return self._driver.measure_open_loop(_MEMBERS, seconds)
+
+    def folder_to_stall(self) -> Path:
+        """Return the data directory of a follower, because a stalled leader would delay every request."""
+        with closing(HTTPConnection(self._clients[0], timeout=10)) as connection:
+            connection.request("GET", "/metrics")
+            is_leader = b"\netcd_server_is_leader 1" in connection.getresponse().read()
+        return self._children.folder / f"etcd-{1 if is_leader else 0}.data"
 
     def process_ids(self) -> list[int]:
         """Return the members' process ids."""

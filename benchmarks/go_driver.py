@@ -8,7 +8,16 @@ import shutil
 from pathlib import Path
 from typing import cast
 
-from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
+from benchmarks.measurement import (
+    KEYS,
+    OPEN_LOOP_PUT_SHARE,
+    OPEN_LOOP_RATE,
+    VALUE_BYTES,
+    WARMUP_SECONDS,
+    BenchmarkError,
+    Sample,
+    parse_open_loop,
+)
 from benchmarks.processes import run
 
 _SOURCES = Path(__file__).parent / "peer_load"
@@ -33,7 +42,8 @@ def has_package(path: str) -> bool:
 class GoDriver:
     """A load generator built from ``loop.go`` and ``<peer>.go``, for servers at ``addresses``."""
 
-    def __init__(self, peer: str, folder: Path, addresses: list[str]) -> None:
+    def __init__(self, peer: str, folder: Path, addresses: list[str], keys: int = KEYS) -> None:
+        self._keys = keys
         self._binary = folder / f"{peer}-load"
         self._addresses = ",".join(addresses)
         sources = [str(_SOURCES / "loop.go"), str(_SOURCES / f"{peer}.go")]
@@ -50,10 +60,15 @@ class GoDriver:
         """Run ``clients`` concurrent clients in a closed loop for ``seconds``."""
         return Sample.from_map(self._run(op, clients, seconds, seconds + _GRACE_SECONDS))
 
+    def measure_open_loop(self, clients: int, seconds: float) -> tuple[Sample, Sample]:
+        """Send gets and puts at random times through ``clients`` connections, and return their two samples."""
+        return parse_open_loop(self._run("mixed", clients, seconds, seconds + _GRACE_SECONDS))
+
     def _run(self, op: str, clients: int, seconds: float, limit_seconds: float) -> dict[str, object]:
         options = {
             "addresses": self._addresses, "op": op, "clients": clients, "seconds": seconds,
-            "warmup": WARMUP_SECONDS, "keys": KEYS, "value": VALUE_BYTES,
+            "warmup": WARMUP_SECONDS, "keys": self._keys, "value": VALUE_BYTES,
+            "rate": OPEN_LOOP_RATE, "put-share": OPEN_LOOP_PUT_SHARE,
         }  # fmt: skip
         command = [str(self._binary), *(f"-{name}={value}" for name, value in options.items())]
         printed = run(command, limit_seconds)

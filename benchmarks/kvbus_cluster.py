@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import cast
 
-from benchmarks.measurement import GRACE_SECONDS, Sample, Scenario, SystemName
+from benchmarks.measurement import GRACE_SECONDS, KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName, parse_open_loop
 from benchmarks.processes import Children, LoadProcess, free_ports, module, run
 
 _NODES = 3
@@ -34,21 +35,23 @@ class Kvbus:
 
     def start(self) -> None:
         """Start three nodes and write every key once."""
-        base = free_ports(_NODES * _PORTS_PER_NODE)
-        self._children.cleanup.callback(self._down)
-        settings = self._folder.with_suffix(".toml")
-        settings.write_text(f'[storage]\nengine = "{self._engine}"\n', encoding="utf-8")
-        up = ("up", "--mode", self.mode, "--dir", str(self._folder), "--nodes", str(_NODES), "--base-port", str(base))
-        run(module("kvbus", "cluster", *up, "--config", str(settings)), _COMMAND_SECONDS)
-        nodes = self._nodes()
-        self._pids = [pid for node in nodes if isinstance(pid := node["pid"], int)]
-        addresses = ",".join(str(node["client"]) for node in nodes)
-        self._load, self._dealers = (
-            LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
-            for name in ("kvbus_load", "dealer_load")
-        )
-        for load in (self._load, self._dealers):
-            load.ask({"op": "fill"}, _FILL_SECONDS)
+        self._start_nodes()
+        self._load = self._start_load("kvbus_load", KEYS)
+        self._dealers = self._start_load("dealer_load", KEYS)
+
+    def start_for_open_loop(self) -> None:
+        """Start three nodes and write the keys of the open-loop load."""
+        self._start_nodes()
+        self._dealers = self._start_load("dealer_load", OPEN_LOOP_KEYS)
+
+    def measure_open_loop(self, seconds: float) -> tuple[Sample, Sample]:
+        """Return the samples of the gets and of the puts. The requests go to all nodes through plain sockets."""
+        assert self._dealers is not None
+        return parse_open_loop(self._dealers.ask({"op": "mixed", "seconds": seconds}, seconds + GRACE_SECONDS))
+
+    def folder_to_stall(self) -> Path:
+        """Return the first node's data directory. In a CP cluster, every node leads some of the Raft groups."""
+        return Path(str(self._nodes()[0]["data_dir"]))
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         load = self._dealers if scenario.way == "bare DEALERs" else self._load
@@ -64,6 +67,21 @@ class Kvbus:
     def process_ids(self) -> list[int]:
         """Return the nodes' process ids."""
         return self._pids
+
+    def _start_nodes(self) -> None:
+        base = free_ports(_NODES * _PORTS_PER_NODE)
+        self._children.cleanup.callback(self._down)
+        settings = self._folder.with_suffix(".toml")
+        settings.write_text(f'[storage]\nengine = "{self._engine}"\n', encoding="utf-8")
+        up = ("up", "--mode", self.mode, "--dir", str(self._folder), "--nodes", str(_NODES), "--base-port", str(base))
+        run(module("kvbus", "cluster", *up, "--config", str(settings)), _COMMAND_SECONDS)
+        self._pids = [pid for node in self._nodes() if isinstance(pid := node["pid"], int)]
+
+    def _start_load(self, name: str, keys: int) -> LoadProcess:
+        addresses = ",".join(str(node["client"]) for node in self._nodes())
+        load = LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
+        load.ask({"op": "fill", "keys": keys}, _FILL_SECONDS)
+        return load
 
     def _nodes(self) -> list[dict[str, object]]:
         text = (self._folder / "cluster.json").read_text(encoding="utf-8")

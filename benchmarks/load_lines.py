@@ -14,12 +14,12 @@ from benchmarks.measurement import Sample
 Request = Mapping[str, object]
 
 
-async def serve_requests(answer: Callable[[Request], Awaitable[Sample | None]]) -> None:
+async def serve_requests(answer: Callable[[Request], Awaitable[Sample | dict[str, Sample] | None]]) -> None:
     """Handle requests one at a time until standard input is closed."""
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
         sample = await answer(cast("Request", json.loads(line)))
-        print(json.dumps({} if sample is None else asdict(sample)), flush=True)
+        print(json.dumps(sample or {}, default=asdict), flush=True)
 
 
 def number(request: Request, name: str) -> float:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal, Protocol, cast
 
 KEYS = 100_000
 VALUE_BYTES = 100
 WARMUP_SECONDS = 0.3
+# An open-loop load sends requests at random times, at this average rate per second, without waiting for replies.
+OPEN_LOOP_RATE = 300
+OPEN_LOOP_PUT_SHARE = 0.3
+OPEN_LOOP_KEYS = 20_000
 # The run fails if a measurement overruns its duration by more than this.
 GRACE_SECONDS = 20.0
 
@@ -83,6 +87,22 @@ class Sample:
             figures.append(value)
         ops_per_second, p50_us, p99_us, errors = figures
         return cls(ops_per_second, p50_us, p99_us, int(errors), str(found.get("last_error", "")))
+
+
+@dataclass(frozen=True, slots=True)
+class DiskResult:
+    """The result of one slow-disk case for one system."""
+
+    case: str
+    system: SystemName
+    gets: Sample
+    puts: Sample
+
+
+def parse_open_loop(found: Mapping[str, object]) -> tuple[Sample, Sample]:
+    """Parse the output of an open-loop load generator into the samples of the gets and of the puts."""
+    gets, puts = (Sample.from_map(cast("Mapping[str, object]", found.get(op, {}))) for op in ("get", "put"))
+    return gets, puts
 
 
 class System(Protocol):

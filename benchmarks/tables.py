@@ -8,7 +8,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.measurement import display_name
+from benchmarks.measurement import DiskResult, display_name
 from benchmarks.report import BarRow, ScenarioRow, Verdict
 
 _STYLES: dict[Verdict, str] = {
@@ -47,6 +47,21 @@ def print_scenarios(console: Console, rows: Sequence[ScenarioRow]) -> None:
                 style="red",
                 markup=False,
             )
+
+
+def print_slow_disks(console: Console, results: Sequence[DiskResult]) -> None:
+    """Print the latencies of the slow-disk cases."""
+    table = Table(title="Open-loop latency with slow disks, in ms", box=box.SIMPLE, title_justify="left")
+    table.add_column("case")
+    table.add_column("system")
+    for name in ("get p50", "get p99", "put p50", "put p99", "errors"):
+        table.add_column(name, justify="right")
+    for case in dict.fromkeys(result.case for result in results):
+        for result in (result for result in results if result.case == case):
+            samples = (result.gets, result.puts)
+            latencies = [f"{us / 1000:.1f}" for sample in samples for us in (sample.p50_us, sample.p99_us)]
+            table.add_row(case, result.system, *latencies, str(sum(sample.errors for sample in samples)))
+    console.print(table)
 
 
 def print_bars(console: Console, rows: Sequence[BarRow], *, title: str) -> None:

@@ -1,6 +1,9 @@
 // A closed-loop load generator. Each worker has one request in flight and sends the next one after the reply.
 //
-//	LOAD -addresses HOST:PORT,... -op put|get|fill -clients N -seconds S -warmup S -keys N -value BYTES
+//	LOAD -addresses HOST:PORT,... -op put|get|mixed|fill -clients N -seconds S -warmup S -keys N -value BYTES
+//
+// mixed is an open loop instead: it sends -rate requests per second at random times, and -put-share of them are puts.
+// It needs a client that allows concurrent requests on one connection.
 //
 // fill writes every key once. The program prints one JSON line to standard output. Build this file together with the
 // client for the system under test: go build loop.go etcd.go
@@ -85,14 +88,55 @@ func summarize(workers []worker, seconds float64) result {
 	return sum
 }
 
+// openLoop sends requests at random times without waiting for replies. It uses the connections in round-robin order.
+func openLoop(asks map[string][]ask, keys int, rate, putShare, seconds float64) map[string]result {
+	totals := map[string][]worker{"get": {{}}, "put": {{}}}
+	luck := rand.New(rand.NewSource(time.Now().UnixNano()))
+	var lock sync.Mutex
+	var group sync.WaitGroup
+	start := time.Now()
+	for sent, due := 0, 0.0; due < seconds; sent, due = sent+1, due+luck.ExpFloat64()/rate {
+		time.Sleep(time.Until(start.Add(time.Duration(due * float64(time.Second)))))
+		op := "get"
+		if luck.Float64() < putShare {
+			op = "put"
+		}
+		group.Add(1)
+		go func(do ask, key string, total *worker) {
+			defer group.Done()
+			begun := time.Now()
+			err := do(key)
+			latencyUs := float64(time.Since(begun).Nanoseconds()) / 1e3
+			lock.Lock()
+			defer lock.Unlock()
+			if err != nil {
+				total.errors++
+				total.lastError = err.Error()
+			} else {
+				total.latenciesUs = append(total.latenciesUs, latencyUs)
+			}
+		}(asks[op][sent%len(asks[op])], keyName(luck.Intn(keys)), &totals[op][0])
+	}
+	group.Wait()
+	return map[string]result{"get": summarize(totals["get"], seconds), "put": summarize(totals["put"], seconds)}
+}
+
+func report(found interface{}) {
+	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
+		fail("printing", err)
+	}
+}
+
 func main() {
 	list := flag.String("addresses", "", "host:port,...")
-	op := flag.String("op", "put", "put, get or fill")
+	op := flag.String("op", "put", "put, get, mixed or fill")
 	clients := flag.Int("clients", 64, "requests open at any time")
 	seconds := flag.Float64("seconds", 3, "how long to measure")
 	warmup := flag.Float64("warmup", 0.3, "seconds before that which are not counted")
 	keys := flag.Int("keys", 100000, "keys in use")
 	valueBytes := flag.Int("value", 100, "bytes of a value")
+	rate := flag.Float64("rate", 300, "requests per second of mixed")
+	putShare := flag.Float64("put-share", 0.3, "the share of puts in mixed")
 	flag.Parse()
 	addresses, value := strings.Split(*list, ","), strings.Repeat("v", *valueBytes)
 	switch *op {
@@ -100,13 +144,18 @@ func main() {
 		fill(addresses, *keys, value)
 		fmt.Println("{}")
 		return
-	case "put", "get":
+	case "put", "get", "mixed":
 	default:
-		fail("-op", fmt.Errorf("%q is none of put, get, fill", *op))
+		fail("-op", fmt.Errorf("%q is none of put, get, mixed, fill", *op))
 	}
 	length := time.Duration((*warmup + *seconds) * float64(time.Second))
 	// An unresponsive server must not hang the run.
 	time.AfterFunc(length+grace, func() { fail("waiting", errors.New("no answer in time")) })
+	if *op == "mixed" {
+		gets, puts := connect(addresses, "get", *clients, value), connect(addresses, "put", *clients, value)
+		report(openLoop(map[string][]ask{"get": gets, "put": puts}, *keys, *rate, *putShare, *seconds))
+		return
+	}
 	asks := connect(addresses, *op, *clients, value)
 	until := time.Now().Add(length)
 	from := until.Add(-time.Duration(*seconds * float64(time.Second)))
@@ -121,7 +170,5 @@ func main() {
 		}(w)
 	}
 	group.Wait()
-	if err := json.NewEncoder(os.Stdout).Encode(summarize(workers, *seconds)); err != nil {
-		fail("printing", err)
-	}
+	report(summarize(workers, *seconds))
 }

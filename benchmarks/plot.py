@@ -1,0 +1,157 @@
+"""``python -m benchmarks.plot RESULT.json``: draw the plot and print the Markdown tables of the performance page.
+
+``python -m benchmarks --json RESULT.json`` writes the input. This module needs only matplotlib, from the dependency
+group ``bench``, so it also runs in an environment without kvbus.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from argparse import ArgumentParser
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+Figures = dict[str, float]
+Rows = dict[tuple[str, ...], dict[str, Figures]]
+"""The figures of each workload, by system. A key holds the first cells of the workload's table row."""
+
+_SYSTEMS = {"kvbus": "AP", "kvbus CP": "CP", "etcd": "etcd"}
+_COLOURS = {"AP": "#0072b2", "CP": "#009e73", "etcd": "#999999"}
+_CLIENTS = {"packed": "Python client", "bare DEALERs": "Plain sockets"}
+_FIGURES = ("ops_per_second", "p50_us", "p99_us")
+_BAR_HEIGHT = 0.27
+
+
+def closed_loop_rows(result: dict[str, Any]) -> Rows:
+    """Return the medians of each workload of kvbus, together with those of the matching workload of etcd."""
+    medians = {
+        (each["system"], each["way"], each["op"], each["outstanding"]): {
+            figure: median(sample[figure] for sample in each["rounds"]) for figure in _FIGURES
+        }
+        | {"errors": sum(sample["errors"] for sample in each["rounds"])}
+        for each in result["scenarios"]
+        if each["rounds"]
+    }
+    rows: Rows = {}
+    for way, client in _CLIENTS.items():
+        for op in ("put", "mput", "get"):
+            for in_flight in sorted({key[3] for key in medians}):
+                keys = {name: (system, way, op, in_flight) for system, name in _SYSTEMS.items()}
+                keys["etcd"] = ("etcd", "packed", "get" if op == "get" else "put", in_flight)
+                found = {name: medians[key] for name, key in keys.items() if key in medians}
+                if found.keys() - {"etcd"}:
+                    rows[client, op, str(in_flight)] = found
+    return rows
+
+
+def slow_disk_rows(result: dict[str, Any]) -> Rows:
+    """Return the figures of the gets and the puts in each slow-disk case."""
+    rows: Rows = {}
+    for each in result.get("slow_disks", ()):
+        case = each["case"].removeprefix("slow disks: ").capitalize()
+        for op in ("get", "put"):
+            rows.setdefault((case, op), {})[_SYSTEMS[each["system"]]] = each[f"{op}s"]
+    return rows
+
+
+def markdown(heads: Sequence[str], rows: Rows, figures: Sequence[str]) -> str:
+    """Return a table with one column for each figure and system. ``heads`` names the cells of the rows' keys."""
+    units = {"ops_per_second": "ops/s", "p50_us": "p50 (ms)", "p99_us": "p99 (ms)"}
+    columns = [(system, figure) for figure in figures for system in _COLOURS]
+    lines = [[*heads, *(f"{system} {units[figure]}" for system, figure in columns)]]
+    lines.append(["---"] * len(heads) + ["---:"] * len(columns))
+    for key, found in rows.items():
+        cells = [_text(_value(found[system], figure)) if system in found else "" for system, figure in columns]
+        lines.append([*key, *cells])
+    failures = [
+        f"\n{system} had {sample['errors']} failed operations in this row: {', '.join(key)}.\n"
+        for key, found in rows.items()
+        for system, sample in found.items()
+        if sample["errors"]
+    ]
+    return "".join([*(f"| {' | '.join(line)} |\n" for line in lines), *failures])
+
+
+def _value(sample: Figures, figure: str) -> float:
+    return sample[figure] / 1000 if figure.endswith("_us") else sample[figure]
+
+
+def _text(value: float) -> str:
+    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+
+
+def _panel(axes: Any, title: str, rows: dict[str, dict[str, Figures]], figure: str) -> None:
+    for offset, (system, colour) in enumerate(_COLOURS.items(), -1):
+        values = {at: _value(found[system], figure) for at, found in enumerate(rows.values()) if system in found}
+        places = [at + offset * _BAR_HEIGHT for at in values]
+        bars = axes.barh(places, list(values.values()), _BAR_HEIGHT, color=colour, label=system)
+        axes.bar_label(bars, [_text(value) for value in values.values()], padding=3, fontsize=8)
+    axes.set_yticks(range(len(rows)), list(rows))
+    axes.invert_yaxis()
+    axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
+    axes.set_xticks([])
+    axes.margins(x=0.15)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
+
+
+def draw(closed_loop: Rows, slow_disks: Rows, path: Path) -> None:
+    """Draw the throughput, the latency of single requests and the latency with slow disks, as far as measured."""
+    pyplot = import_module("matplotlib.pyplot")
+    busy = {
+        f"{op}, {in_flight} in flight\n{client}": found
+        for (client, op, in_flight), found in closed_loop.items()
+        if in_flight == "64" and op != "mput"
+    }
+    single = {op: found for (_, op, in_flight), found in closed_loop.items() if in_flight == "1"}
+    disks = {f"{case}\n{op}": found for (case, op), found in slow_disks.items()}
+    delayed = {label: found for label, found in disks.items() if "stall" not in label}
+    stalled = {label: found for label, found in disks.items() if "stall" in label}
+    panels = [
+        ("Operations per second (higher is better)", busy, "ops_per_second"),
+        ("Slow disks: p50 latency in ms", delayed, "p50_us"),
+        ("One request in flight: p50 latency in ms", single, "p50_us"),
+        ("Stalled disk: p99 latency in ms", stalled, "p99_us"),
+    ]
+    # A fixed salt and no date make the file reproducible.
+    pyplot.rcParams.update({"svg.hashsalt": "kvbus", "svg.fonttype": "none", "font.size": 9})
+    picture, grid = pyplot.subplots(2, 2, figsize=(11, 6), height_ratios=(2, 1), layout="constrained")
+    for axes, (title, rows, figure) in zip(grid.flat, panels, strict=True):
+        if rows:
+            _panel(axes, title, rows, figure)
+        else:
+            axes.set_axis_off()
+    patch = import_module("matplotlib.patches").Patch
+    handles = [patch(color=colour, label=system) for system, colour in _COLOURS.items()]
+    picture.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
+    picture.savefig(path, metadata={"Date": None})
+
+
+def main() -> None:
+    """Print the tables and write the plot."""
+    parser = ArgumentParser(prog="python -m benchmarks.plot", description="Plot a benchmark result and print tables.")
+    parser.add_argument("result", type=Path, help="the file that python -m benchmarks --json wrote")
+    default = Path(__file__).resolve().parents[1] / "docs" / "performance.svg"
+    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/performance.svg)")
+    arguments = parser.parse_args()
+    try:
+        result = json.loads(arguments.result.read_text(encoding="utf-8"))
+        closed_loop, slow_disks = closed_loop_rows(result), slow_disk_rows(result)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        sys.exit(f"cannot read {arguments.result} ({error}); write it with python -m benchmarks --json FILE")
+    if closed_loop:
+        for figures in (_FIGURES[:1], _FIGURES[1:]):
+            print(markdown(("Client", "Operation", "In flight"), closed_loop, figures))
+    if slow_disks:
+        print(markdown(("Disks", "Operation"), slow_disks, _FIGURES[1:]))
+    try:
+        draw(closed_loop, slow_disks, arguments.output)
+    except ModuleNotFoundError as error:
+        sys.exit(f"the plot was not drawn ({error}); install matplotlib with pip install --group bench")
+
+
+if __name__ == "__main__":
+    main()
