@@ -1,5 +1,6 @@
 """``kvbus backup`` and ``kvbus restore`` on real clusters."""
 
+import asyncio
 import json
 import os
 import signal
@@ -15,7 +16,9 @@ from threading import Event
 import pytest
 
 from kvbus import Client
-from kvbus.cli.backup.page_writer import MARKER_KEY
+from kvbus.cli.backup.page_writer import MARKER_KEY, BulkClient, PageWriter
+from kvbus.client.machine.batching import Frame
+from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, Conflict
 from tests.live.command_server import environment
 from tests.live.local_cluster import local_cluster, run_kvbus
@@ -179,6 +182,25 @@ def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path
             damage(place / path)
             assert message in kvbus(single, "restore", place, "--ks", "bank", "--into", "never", status=1)
         assert (client.topology()["epoch"], "never" in client.hello()["keyspaces"]) == (epoch, False)
+
+
+def test_a_page_is_written_in_full_size_frames(single, monkeypatch):
+    sizes, encode, page = [], Frame.encode, Page()
+    for number in range(2048):
+        page.add(b"f/%d" % number, b"v")
+
+    def counted(frame, *arguments):
+        sizes.append(len(frame.operations))
+        return encode(frame, *arguments)
+
+    async def write():
+        async with BulkClient(single.addresses) as client:
+            await PageWriter(client, "default", b"", if_absent=False).write(page)
+
+    monkeypatch.setattr(Frame, "encode", counted)
+    asyncio.run(write())
+    assert [size for size in sizes if size > 1] == [1024, 1024]
+    assert len(contents(single, "default", b"f/")) == 2048
 
 
 def test_ctrl_c_reports_that_the_restore_is_unfinished(single, tmp_path):

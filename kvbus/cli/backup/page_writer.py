@@ -22,6 +22,12 @@ _PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
 Reply = TypeVar("Reply", GetReply, PutReply)
 
 
+class BulkClient(AsyncClient):
+    """A client with full-size frames. They cost the nodes less CPU time per key, but other clients wait longer."""
+
+    _frame_keys = 1024
+
+
 class _Row(NamedTuple):
     key: bytes
     value: bytes

@@ -18,7 +18,7 @@ from kvbus.backup.manifest import Manifest, StoredPage
 from kvbus.backup.survey import Survey, survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.cli.backup.driver import Driver
-from kvbus.cli.backup.page_writer import MARKER_KEY, Counts, PageWriter, with_retries
+from kvbus.cli.backup.page_writer import MARKER_KEY, BulkClient, Counts, PageWriter, with_retries
 from kvbus.cli.backup.repository import Repository
 from kvbus.cli.connection import Connection
 from kvbus.cli.output import print_stderr, waiting
@@ -51,7 +51,9 @@ class Restoration:
             found = await driver.run(survey())
             check_targets(self.targets, found)
             members = {target.address: target.member for target in map(link.target, link.members)}
-            async with AsyncClient(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key) as client:
+            # With --if-absent, applications are usually running.
+            open_client = AsyncClient if self.if_absent else BulkClient
+            async with open_client(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key) as client:
                 self._verify(found, cast("Mapping[str, int]", link.hello["limits"])["value_bytes"])
                 if not (self.overwrite or self.if_absent):
                     await self._require_empty(

@@ -47,6 +47,7 @@ from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import Items, Text
 from kvbus.client.api.scan import AsyncEntries, Scan
 from kvbus.client.api.watch import Watch
+from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
 from kvbus.client.transport.connection import Connection
@@ -93,6 +94,8 @@ class AsyncClient:
             print((await pear).values, (await plum).values)
     """
 
+    _frame_keys = FRAME_KEYS
+
     def __init__(
         self,
         addresses: str | Sequence[str],
@@ -107,7 +110,12 @@ class AsyncClient:
         self._terms = default_params(keyspace, deadline_ms)
         self._caller = Caller(BatchOperation, self._terms, UnreadErrors(), monotonic, random)
         self._make_machine = partial(
-            ClientMachine, parse_addresses(addresses), routing=routing, packing=packing, expected=expected
+            ClientMachine,
+            parse_addresses(addresses),
+            routing=routing,
+            packing=packing,
+            expected=expected,
+            frame_keys=self._frame_keys,
         )
         self._key = key
         self._closed = False

@@ -46,10 +46,10 @@ class Handshakes:
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
     """
 
-    def __init__(self, client_name: str, seeds: Sequence[str], expected: Expected) -> None:
+    def __init__(self, client_name: str, seeds: Sequence[str], expected: Expected, frame_keys: int) -> None:
         self.cluster: str | None = None
         self.is_due = False
-        self.batch_keys = FRAME_KEYS
+        self.batch_keys, self._frame_keys = FRAME_KEYS, frame_keys
         self._client_name = client_name
         self._seeds = frozenset(seeds)
         self._expected = expected
@@ -159,7 +159,7 @@ class Handshakes:
         if isinstance(limits, Mapping):
             batch_keys = cast("Mapping[str, object]", limits).get("batch_keys")
             if type(batch_keys) is int and batch_keys > 0:
-                self.batch_keys = min(FRAME_KEYS, batch_keys)
+                self.batch_keys = min(self._frame_keys, batch_keys)
 
 
 def _other_cluster(told: str, meant: str) -> str:

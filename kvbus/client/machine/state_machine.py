@@ -107,6 +107,7 @@ class ClientMachine:
         client_name: The name that the client reports in its hello.
         first_home: Any number, preferably random. It spreads clients over the replicas.
         expected: See :class:`kvbus.client.machine.handshake.Handshakes`.
+        frame_keys: The maximum number of operations in a frame, unless the nodes have a lower limit.
     """
 
     def __init__(
@@ -118,13 +119,14 @@ class ClientMachine:
         client_name: str = "kvbus-python",
         first_home: int = 0,
         expected: Expected = ANY_MEMBER,
+        frame_keys: int = FRAME_KEYS,
     ) -> None:
         self.links = NodeConnections(addresses)
         self.unmatched_replies = 0
         self.watches = Watches(self)
         self._direct = routing == "direct"
         self._packing = packing
-        self._handshakes = Handshakes(client_name, addresses, expected)
+        self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
         self._locality = Locality()
         self._discovery = None if self._direct else TopologyDiscovery()
         self._retries = RetryPolicy(self.links, self._ask_for_topology, is_direct=self._direct)
@@ -138,7 +140,7 @@ class ClientMachine:
         self._next_id = 0
         self._first_home = first_home
         self._first_used: tuple[str, ...] = ()
-        self._flush_threshold = FRAME_KEYS
+        self._flush_threshold = self._frame_keys = frame_keys
 
     def submit(self, operation: Operation) -> bool:
         """Queue an operation for the next flush. Its outcome is delivered through the operation itself.
@@ -435,7 +437,7 @@ class ClientMachine:
         introduction = self._discovery
         if introduction is not None and introduction.fresh is not None:
             table, introduction.fresh = introduction.fresh, None
-            self._flush_threshold = FRAME_KEYS * len(table.groups)
+            self._flush_threshold = self._frame_keys * len(table.groups)
             self._refuse(self._handshakes.apply_topology(table))
             self._locality.set_data_centres(table.dcs)
             self.links.near = self._locality.near
