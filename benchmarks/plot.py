@@ -26,13 +26,15 @@ _FIGURES = ("ops_per_second", "p50_us", "p99_us")
 _BAR_HEIGHT = 0.27
 
 
+def _summary(samples: Sequence[Figures]) -> Figures:
+    found = {figure: median(sample[figure] for sample in samples) for figure in _FIGURES}
+    return {**found, "errors": sum(sample["errors"] for sample in samples)}
+
+
 def closed_loop_rows(result: dict[str, Any]) -> Rows:
     """Return the medians of each workload of kvbus, together with those of the matching workload of etcd."""
     medians = {
-        (each["system"], each["way"], each["op"], each["outstanding"]): {
-            figure: median(sample[figure] for sample in each["rounds"]) for figure in _FIGURES
-        }
-        | {"errors": sum(sample["errors"] for sample in each["rounds"])}
+        (each["system"], each["way"], each["op"], each["outstanding"]): _summary(each["rounds"])
         for each in result["scenarios"]
         if each["rounds"]
     }
