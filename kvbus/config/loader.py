@@ -228,6 +228,7 @@ class _Checker:
                 w=section.w or min(_DEFAULT_QUORUM, asked),
                 availability=section.availability,
                 conflicts=section.conflicts,
+                placement=section.placement,
             )
         return keyspaces
 
@@ -247,6 +248,9 @@ class _Checker:
         if rejected := capabilities.rejected_settings(section.model_fields_set):
             problem = f"{capabilities.describe_settings(section.mode)}; remove this setting"
             raise self._origin.error(("keyspaces", name, rejected[0]), problem)
+        if section.placement != "keys" and not capabilities.supports_placement:
+            problem = f"mode {section.mode} supports only placement keys; remove this setting"
+            raise self._origin.error(("keyspaces", name, "placement"), problem)
         for other in earlier.values() if capabilities.uses_raft_groups else ():
             if other.mode != section.mode and mode_capabilities(other.mode).uses_raft_groups:
                 problem = f"a cluster can have only one mode with Raft groups; use mode {other.mode}"

@@ -9,6 +9,7 @@ from hashlib import sha256
 
 from kvbus.config.schema import MemberEntry
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.membership.features import gated_values
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
@@ -100,7 +101,8 @@ class NodeConfig:
     def agreement(self) -> str:
         """Return the digest (SHA-256, hex) of the settings that all members must share.
 
-        These are the initial members and replicas, the partitions, the Raft groups, and the keyspaces' names and modes.
+        These are the initial members and replicas, the partitions, the Raft groups, and the keyspaces' names, modes
+        and placements.
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
         replicas = self.founding_replicas or self.replicas
@@ -110,7 +112,9 @@ class NodeConfig:
             ),
             "partitions": self.partitions,
             "replicas": replicas if isinstance(replicas, int) else dict(replicas),
-            "keyspaces": sorted([keyspace.name, keyspace.mode] for keyspace in keyspaces.values()),
+            "keyspaces": sorted(
+                [each.name, each.mode, *[each.placement] * (each.placement != "keys")] for each in keyspaces.values()
+            ),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
         }
         return sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()
@@ -141,6 +145,7 @@ class NodeConfig:
             "keyspaces": {
                 name: {
                     "mode": space.mode,
+                    **gated_values(space),
                     **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
                 }
                 for name, space in self.keyspaces.items()

@@ -97,9 +97,10 @@ class ClusterSection(Section):
 
 
 class KeyspaceSection(Section):
-    """``[keyspaces.NAME]``: a keyspace's mode, quorum sizes (2 and 2 by default) and conflict resolution."""
+    """``[keyspaces.NAME]``: a keyspace's mode, placement, quorum sizes (2 and 2 by default) and conflict resolution."""
 
     mode: Annotated[Name, AfterValidator(mode_name)] = "ap"
+    placement: Literal["keys", "tags", "one"] = "keys"
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"

@@ -27,6 +27,8 @@ class Capabilities:
         opens_keyspaces: Whether the mode implements ``Mode.open``. Otherwise, a command can add only the mode's first
             keyspace and cannot change any.
         drops_keyspaces: Whether the mode implements ``Mode.drop`` and can run without any keyspace.
+        supports_placement: Whether the mode follows ``Keyspace.placement`` and the ranges of ``ScanRequest``.
+            Otherwise, its keyspaces must have the placement ``"keys"``.
         keeps_siblings: Whether a put with an empty ``ctx`` adds a sibling, unless ``conflicts`` is ``"newest"``.
         uses_raft_groups: Whether keys are placed in Raft groups. Such a mode implements ``Mode.leaders`` and
             ``Mode.replica_states``. A cluster can use only one such mode.
@@ -44,6 +46,7 @@ class Capabilities:
     replicas: int | None = None
     opens_keyspaces: bool = False
     drops_keyspaces: bool = False
+    supports_placement: bool = False
     keeps_siblings: bool = False
     uses_raft_groups: bool = False
     uses_quorums: bool = False
@@ -84,6 +87,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         replicas=ALL_OWNERS,
         opens_keyspaces=True,
         drops_keyspaces=True,
+        supports_placement=True,
         keeps_siblings=True,
         uses_quorums=True,
         supports_backup=True,
@@ -93,6 +97,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         replicas=ALL_OWNERS,
         opens_keyspaces=True,
         drops_keyspaces=True,
+        supports_placement=True,
         uses_raft_groups=True,
         read_quorum="majority",
         write_quorum="majority",

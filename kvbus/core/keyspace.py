@@ -79,6 +79,8 @@ class Keyspace:
         availability: With ``"always"``, ``r`` and ``w`` are best-effort quorums, and a node that cannot meet them
             replies with ``degraded``. With ``"quorum"``, they are strict quorums.
         conflicts: With ``"siblings"``, clients receive all concurrent versions. With ``"newest"``, the last write wins.
+        placement: The part of a key that selects its partition: the whole key (``"keys"``), its ``{tag}``
+            (``"tags"``) or nothing (``"one"``). It never changes. See :mod:`kvbus.core.placement.tags`.
         generation: The number of earlier keyspaces of this name that were dropped.
         rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
@@ -90,6 +92,7 @@ class Keyspace:
     w: int | str = 2
     availability: str = "always"
     conflicts: str = "siblings"
+    placement: str = "keys"
     generation: int = 0
     rev_base: int = 0
     space: int = field(init=False)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import mmh3
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.placement.tags import tag_of
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.request import RequestColumns
 from kvbus.core.topology import Topology
@@ -37,6 +38,7 @@ class Locator:
     def __init__(self, topology: Topology, keyspace: Keyspace) -> None:
         self.keyspace = keyspace
         self._prefix = keyspace.hash_prefix
+        self._is_tagged = keyspace.placement != "keys"
         self._shift = topology.shift
         self._topology = topology
         self._heads = [keyspace.engine_head(partition) for partition in range(topology.partitions)]
@@ -45,14 +47,22 @@ class Locator:
         """Return the engine key of each user key."""
         prefix, shift, heads = self._prefix, self._shift, self._heads
         last = len(heads) - 1
+        if self._is_tagged:
+            pairs = zip(self._tags(keys), keys, strict=True)
+            return [heads[_hash128(prefix + tag) >> shift & last] + key for tag, key in pairs]
         return [heads[_hash128(prefix + key) >> shift & last] + key for key in keys]
+
+    def _tags(self, keys: Sequence[bytes]) -> list[bytes]:
+        placement = self.keyspace.placement
+        return [tag_of(placement, key) for key in keys]
 
     def locate(self, columns: RequestColumns) -> list[Located]:
         """Split the batch ``columns`` by replica set, preserving the order of the operations within each part."""
         prefix, shift, heads = self._prefix, self._shift, self._heads
         # The partition is the top bits of the hash's first 64-bit word, which is the low half of this integer.
         last = len(heads) - 1
-        partitions = [_hash128(prefix + key) >> shift & last for key in columns.keys]
+        tags = self._tags(columns.keys) if self._is_tagged else columns.keys
+        partitions = [_hash128(prefix + tag) >> shift & last for tag in tags]
         engine_keys = [heads[partition] + key for partition, key in zip(partitions, columns.keys, strict=True)]
         groups = self._topology.groups
         if len(groups) == 1:

@@ -21,6 +21,7 @@ from kvbus.core.dropped_data import DroppedData
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, DroppedKeyspace, Keyspace, keyspace_dropped
 from kvbus.core.membership.feature_gate import FeatureGate
+from kvbus.core.membership.features import gated_values
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
 from kvbus.core.ordering.held_operations import HeldOperations
@@ -472,6 +473,8 @@ class Node:
             )
             if shared := self._raft_groups():
                 found["raft_groups"] = shared
+            if placed := {name: each.placement for name, each in self.keyspaces.items() if each.placement != "keys"}:
+                found["placements"] = placed
             # A mode that does not inherit from the ``Mode`` protocol may lack this method.
             leaders = [mode.leaders() for mode in self.modes.values() if hasattr(mode, "leaders")]
             if any(leaders):
@@ -555,6 +558,7 @@ class Node:
                     "preset": keyspace.preset,
                     "availability": keyspace.availability,
                     "conflicts": keyspace.conflicts,
+                    **gated_values(keyspace),
                     **({"generation": keyspace.generation} if keyspace.generation else {}),
                 }
                 for keyspace in keyspaces

@@ -150,8 +150,8 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
 def _raft_groups(nodes: Sequence[LocalNode]) -> dict[str, object]:
     """Return the ``raft_groups`` setting. Only a new cluster gets the default.
 
-    An existing cluster keeps its value, and the setting stays unset if it was unset. The number must not change,
-    because stored data cannot move to another Raft group.
+    An existing cluster keeps its value, and the setting stays unset if it was unset. Stored data cannot move to another
+    Raft group.
     """
     made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
     had = {"raft_groups": _RAFT_GROUPS} if made is None else _table(read_toml(made), "cluster")

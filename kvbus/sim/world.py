@@ -16,7 +16,7 @@ from kvbus.core.digests import replica_digests
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.membership.features import FEATURES
-from kvbus.core.placement.ring import key_hash, partition_of
+from kvbus.core.placement.tags import key_partition
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import decode_document
@@ -429,9 +429,9 @@ class World:
             keyspace: The keyspace of the key.
             key: The key to look up.
         """
-        settings = self._keyspaces[keyspace]
+        settings = self._keyspace(keyspace)
         owners = self.topology.owners_in(settings, capabilities_of(self._find_mode(settings.mode)))
-        row = owners[partition_of(key_hash(keyspace, key), self.topology.shift)]
+        row = owners[self.partition_of(keyspace, key)]
         return list(map(self.name_of, row))
 
     def voters(self, keyspace: str, key: bytes) -> list[str]:
@@ -441,8 +441,19 @@ class World:
             keyspace: The keyspace of the key.
             key: The key to look up.
         """
-        partition = partition_of(key_hash(keyspace, key), self.topology.shift)
-        return list(map(self.name_of, self.topology.raft_voters[partition]))
+        return list(map(self.name_of, self.topology.raft_voters[self.partition_of(keyspace, key)]))
+
+    def partition_of(self, keyspace: str, key: bytes) -> int:
+        """Return the partition of a key.
+
+        Args:
+            keyspace: The keyspace of the key.
+            key: The key to look up.
+        """
+        return key_partition(keyspace, self._keyspace(keyspace).placement, key, self.topology.shift)
+
+    def _keyspace(self, name: str) -> Keyspace:
+        return self.topology.state.keyspaces_with(self._keyspaces)[name]
 
     def digests(self, keyspace: str) -> dict[str, dict[int, str]]:
         """Compute a digest of every replica on the nodes that are up. Equal replicas have equal digests.

@@ -157,5 +157,12 @@ def _keyspace(name: str, said: object, n: int) -> Keyspace:
         raise pytest.UsageError(f"keyspaces[{name!r}] {first['loc'][0]}: {first['msg']}") from None
     r, w = (min(2, n) if size is None else size for size in (section.r, section.w))
     return Keyspace(
-        name=name, mode=section.mode, n=n, r=r, w=w, availability=section.availability, conflicts=section.conflicts
+        name=name,
+        mode=section.mode,
+        n=n,
+        r=r,
+        w=w,
+        availability=section.availability,
+        conflicts=section.conflicts,
+        placement=section.placement,
     )

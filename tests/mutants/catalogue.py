@@ -6,7 +6,17 @@ checks.
 
 from __future__ import annotations
 
-from tests.mutants import consensus, dead_owners, makers, moves, slow_disks, storage, strangers, swarm, watching
+from tests.mutants import (
+    consensus,
+    dead_owners,
+    makers,
+    moves,
+    slow_disks,
+    storage,
+    strangers,
+    swarm,
+    watching,
+)
 
 CATALOGUE = [
     *makers.MUTANTS,

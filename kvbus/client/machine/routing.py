@@ -9,11 +9,13 @@ from kvbus.client.api.member_id import MemberId
 from kvbus.client.replies import Fields, MalformedReply
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
+from kvbus.core.placement.tags import tag_of
 
 ANY_NODE = -1
 """The replica set number of requests that any node can serve."""
 NO_GROUPS: Mapping[str, int] = {}
 NO_DCS: Mapping[str, str] = {}
+NO_PLACEMENTS: Mapping[str, str] = {}
 _HASH = "mmh3_x64_128"
 
 
@@ -28,6 +30,7 @@ class RoutingTable:
         raft_groups: The number of Raft groups in each CP keyspace. A group's replicas are the owners of its first
             partition.
         dcs: The data centre of each address.
+        placements: The placement of each keyspace whose placement is not ``keys``.
 
     Attributes:
         groups: The client addresses of the replicas in each replica set.
@@ -43,9 +46,11 @@ class RoutingTable:
         owners: Sequence[Sequence[int]],
         raft_groups: Mapping[str, int] = NO_GROUPS,
         dcs: Mapping[str, str] = NO_DCS,
+        placements: Mapping[str, str] = NO_PLACEMENTS,
     ) -> None:
         self.epoch = epoch
         self.dcs = dcs
+        self._placements = placements
         self.members = {address: member for address, member in nodes if address}
         self.node_ids = {member.name: member.node_id for _, member in nodes}
         self.groups: list[tuple[str, ...]] = []
@@ -76,7 +81,8 @@ class RoutingTable:
         dcs = {address: _dc(node) for (address, _), node in zip(members, cast("list[object]", nodes), strict=True)}
         rows = [_row(row, len(members)) for row in cast("list[object]", owners)]
         try:
-            return cls(epoch if isinstance(epoch, int) else 0, members, rows, _raft_groups(reply, len(rows)), dcs)
+            groups = _raft_groups(reply, len(rows))
+            return cls(epoch if isinstance(epoch, int) else 0, members, rows, groups, dcs, _placements(reply))
         except ValueError as error:
             raise MalformedReply(str(error)) from error
 
@@ -84,6 +90,8 @@ class RoutingTable:
         """Return the number of the key's replica set."""
         if len(self.groups) == 1:
             return 0
+        if keyspace in self._placements:
+            key = tag_of(self._placements[keyspace], key)
         partition = partition_of(key_hash(keyspace, key), self._shift)
         return self._group_of[partition - partition % self._runs.get(keyspace, 1)]
 
@@ -98,6 +106,13 @@ def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
             raise MalformedReply(f"raft_groups must be numbers from 1 to {partitions}")
         found[keyspace] = count
     return found
+
+
+def _placements(reply: Fields) -> dict[str, str]:
+    placements = reply.get("placements", {})
+    if not isinstance(placements, Mapping):
+        raise MalformedReply("placements must be a map")
+    return {keyspace: str(placement) for keyspace, placement in cast("Fields", placements).items()}
 
 
 def _member(node: object) -> tuple[str, MemberId]:

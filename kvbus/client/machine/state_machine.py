@@ -97,7 +97,8 @@ class ClientMachine:
 
     A client keeps using the same replica of each replica set while it can. If one node coordinates all writes to a key,
     the key's vector clock has one entry, which is cheapest to store and merge. That node can also batch the client's
-    requests.
+    requests. If there are several replica sets, the client chooses replicas that belong to many of them, so that a
+    batch needs few frames.
 
     Args:
         addresses: The seed addresses.

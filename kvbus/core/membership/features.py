@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.operations import OPERATIONS
+from kvbus.core.placement.tags import PLACEMENTS
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -49,6 +50,7 @@ FEATURES: dict[str, Feature] = {
     "rev_base": Feature(settings={"rev_base": range(1 << 62)}),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     WATCH_RELAY: Feature(),
+    "placement": Feature(settings={"placement": PLACEMENTS}),
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),

@@ -233,6 +233,12 @@ class ChangeRequests:
             raise BadRequest(f"mode {mode} has no revisions; omit rev_base")
         if gated["rev_base"] < base.rev_base:
             raise BadRequest(f"rev_base is {base.rev_base} and cannot be lowered, because revisions must not repeat")
+        if known is not None and gated["placement"] != known.placement:
+            raise BadRequest(
+                f"{name} has placement {known.placement}, which is permanent; copy its data with kvbus dump and load"
+            )
+        if gated["placement"] != "keys" and not capabilities.supports_placement:
+            raise Unsupported(f"mode {mode} supports only placement keys; omit placement")
         after = changes.set_keyspace(document, replace(keyspace, **gated))
         if not (is_first or capabilities.opens_keyspaces or after is document):
             raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
