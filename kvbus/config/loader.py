@@ -70,6 +70,7 @@ class _Checker:
             cluster=settings.cluster.name,
             partitions=settings.cluster.partitions,
             raft_groups=self._raft_groups(),
+            copysets=settings.cluster.copysets,
             leader_dc=self._leader_dc(members),
             replicas=replicas,
             members=members,

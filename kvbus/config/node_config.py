@@ -48,6 +48,8 @@ class NodeConfig:
     members: tuple[Member, ...]
     keyspaces: Mapping[str, Keyspace]
     raft_groups: int | None = None
+    copysets: bool = False
+    """Whether replicas are placed in few replica sets; see :mod:`kvbus.core.placement.copysets`."""
     leader_dc: str = ""
     """The preferred data centre for the leaders of CP keyspaces, or empty for no preference."""
     engine: str = "lsm"
@@ -94,6 +96,7 @@ class NodeConfig:
             keyspaces=document.keyspaces_with(self.keyspaces),
             partitions=len(document.owners),
             raft_groups=document.raft_groups,
+            copysets=document.copysets,
             replicas=document.replicas,
             founding_replicas=document.founding_replicas,
         )
@@ -101,8 +104,8 @@ class NodeConfig:
     def agreement(self) -> str:
         """Return the digest (SHA-256, hex) of the settings that all members must share.
 
-        These are the initial members and replicas, the partitions, the Raft groups, and the keyspaces' names, modes
-        and placements.
+        These are the initial members and replicas, the partitions, the Raft groups, copysets, and the keyspaces'
+        names, modes and placements.
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
         replicas = self.founding_replicas or self.replicas
@@ -116,6 +119,7 @@ class NodeConfig:
                 [each.name, each.mode, *[each.placement] * (each.placement != "keys")] for each in keyspaces.values()
             ),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
+            **({"copysets": True} if self.copysets else {}),
         }
         return sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()
 
@@ -138,6 +142,7 @@ class NodeConfig:
                 "partitions": self.partitions,
                 "raft_groups": self.raft_groups or self.partitions,
                 "replicas": self.replicas if isinstance(self.replicas, int) else dict(self.replicas),
+                **({"copysets": True} if self.copysets else {}),
                 **({"leader_dc": self.leader_dc} if self.leader_dc else {}),
                 **({"join": list(self.join)} if self.join else {"initial_members": list(map(_entry, self.members))}),
                 **({"rejoin": True} if self.rejoin else {}),

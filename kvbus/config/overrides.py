@@ -59,7 +59,8 @@ def ignored_settings(
 
 def _cluster(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     defaults = ClusterSection()
-    for key, value in (("partitions", len(document.owners)), ("raft_groups", document.raft_groups)):
+    fixed = {"partitions": len(document.owners), "raft_groups": document.raft_groups, "copysets": document.copysets}
+    for key, value in fixed.items():
         # A node that joins may omit these settings.
         original = getattr(defaults, key) if config.join else value
         yield _Setting(f"[cluster] {key}", getattr(config, key), value, original, _FIXED)

@@ -90,6 +90,7 @@ class ClusterSection(Section):
     partitions: int = Field(default=64, ge=1, le=65_536)
     raft_groups: int | None = None
     replicas: Replicas = 3
+    copysets: bool = False
     leader_dc: Name | None = None
     initial_members: list[MemberEntry] | None = None
     join: list[str] | None = None

@@ -18,7 +18,7 @@ from kvbus.security.new_keys import make_cluster
 from kvbus.system.text_files import decoded
 
 _REPLICAS = 3
-_RAFT_GROUPS = 8
+_NEW_PLACEMENT: Mapping[str, object] = {"raft_groups": 8, "copysets": True}
 # With this interval, two other members mark a killed node as down after about four seconds.
 _GOSSIP_SECONDS = 0.5
 KEYS = "keys"
@@ -60,7 +60,7 @@ def write_configs(
     added = {} if extra is None else _read_extra_settings(extra)
     if sites is not None:
         added = _merged({"cluster": {"replicas": dict(sites.replicas)}}, added)
-    groups = _raft_groups(nodes)
+    placement = _placement(nodes)
     if mode is not None:
         added = _merged(added, {"keyspaces": {"default": {"mode": mode}}})
     if secure:
@@ -75,7 +75,7 @@ def write_configs(
         for node, path in fresh.items():
             Path(node.data_dir).mkdir(parents=True, exist_ok=True)
             had = read_toml(Path(node.config)) if Path(node.config).exists() else {}
-            settings = _merged(_merged(_defaults(node, groups, insecure), had), _addresses(node, nodes, had, sites))
+            settings = _merged(_merged(_defaults(node, placement, insecure), had), _addresses(node, nodes, had, sites))
             _write(path, toml_text(_merged(settings, added)))
             _check(path, environ, str(extra or node.config))
         for node, path in fresh.items():
@@ -147,21 +147,21 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
         )
 
 
-def _raft_groups(nodes: Sequence[LocalNode]) -> dict[str, object]:
-    """Return the ``raft_groups`` setting. Only a new cluster gets the default.
+def _placement(nodes: Sequence[LocalNode]) -> dict[str, object]:
+    """Return the settings ``raft_groups`` and ``copysets``. Only a new cluster gets the defaults.
 
-    An existing cluster keeps its value, and the setting stays unset if it was unset. Stored data cannot move to another
-    Raft group.
+    An existing cluster keeps its values, and a setting stays unset if it was unset. Both settings determine where the
+    stored data is.
     """
     made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
-    had = {"raft_groups": _RAFT_GROUPS} if made is None else _table(read_toml(made), "cluster")
-    return {name: value for name, value in had.items() if name == "raft_groups"}
+    had = _NEW_PLACEMENT if made is None else _table(read_toml(made), "cluster")
+    return {name: value for name, value in had.items() if name in _NEW_PLACEMENT}
 
 
-def _defaults(node: LocalNode, groups: Mapping[str, object], insecure: bool) -> dict[str, object]:
+def _defaults(node: LocalNode, placement: Mapping[str, object], insecure: bool) -> dict[str, object]:
     return {
         "node": {"name": node.name, "data_dir": _DATA_DIR},
-        "cluster": {"name": cluster_name(node.folder.parent), "replicas": _REPLICAS, **groups},
+        "cluster": {"name": cluster_name(node.folder.parent), "replicas": _REPLICAS, **placement},
         "keyspaces": {"default": {"mode": _MODE}},
         "gossip": {"every_s": _GOSSIP_SECONDS},
         "faults": {"enabled": True},

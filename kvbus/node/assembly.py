@@ -81,8 +81,9 @@ def layout(config: NodeConfig) -> str:
         f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
     )
     groups = f", {config.raft_groups} Raft groups" if config.raft_groups else ""
+    copysets = ", copysets" if config.copysets else ""
     replicas = config.founding_replicas or config.replicas
-    return f"members {places}, {config.partitions} partitions, replicas {replicas}{groups}"
+    return f"members {places}, {config.partitions} partitions, replicas {replicas}{groups}{copysets}"
 
 
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:

@@ -166,7 +166,7 @@ def topology_of(config: NodeConfig, document: Document | None) -> Topology:
     founders, replicas = config.founders or config.members, config.founding_replicas or config.replicas
     topology = Topology.first(
         members=founders, partitions=config.partitions, replicas=replicas, raft_groups=config.raft_groups,
-        leader_dc=config.leader_dc,
+        leader_dc=config.leader_dc, copysets=config.copysets,
     )  # fmt: skip
     if document is not None:
         topology.renew(document)

@@ -160,7 +160,7 @@ class IdentityFile:
         if identity.layout != layout:
             raise ConfigError(
                 f"{self._path_shown} was created for {identity.layout}, not for {layout}; restore [cluster] "
-                "initial_members, partitions, replicas and raft_groups (omit any that were not set): they "
+                "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set): they "
                 "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
             )
         started = replace(identity, incarnation=identity.incarnation + 1)

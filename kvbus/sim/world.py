@@ -56,6 +56,7 @@ class World:
         replicas: The replication factor. It is ignored if ``sites`` is given.
         partitions: The number of partitions in the ring.
         raft_groups: The number of Raft groups. By default, two partitions share a group.
+        copysets: Whether replicas are placed in few replica sets.
         keyspaces: The keyspaces by name. By default, there is only "default".
         limits: The limits of the nodes. None selects the defaults.
         storage: The settings of the storage engine.
@@ -78,6 +79,7 @@ class World:
         replicas: int = 3,
         partitions: int = 16,
         raft_groups: int | None = None,
+        copysets: bool = False,
         keyspaces: Mapping[str, Keyspace] | None = None,
         limits: Limits | None = None,
         storage: EngineSettings = _STORAGE,
@@ -111,7 +113,7 @@ class World:
         self.renewed_at = 0.0
         self._config = NodeConfig(
             name="", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="sim",
-            partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2),
+            partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2), copysets=copysets,
             replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=spaces,
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
             gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,

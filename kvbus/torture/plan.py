@@ -23,7 +23,7 @@ BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches")
 """The workloads that a swarm plan may run in addition to puts and gets."""
-_SWARM_FIELDS = ("spare_nodes", "layout", "workloads")
+_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets")
 _SWARM_FAULTS = (
     "force_remove",
     "add_keyspace",
@@ -106,8 +106,9 @@ class Plan:
     ``raft_groups`` is the number of Raft groups in mode ``cp``. If ``sites`` is true, the nodes are in two data
     centres. With ``sites`` in mode ``cp``, the last node is a witness in a third data centre.
 
-    A swarm plan has three more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    A swarm plan has four more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
+    ``copysets`` selects the placement with few replica sets.
     """
 
     seed: int
@@ -125,6 +126,7 @@ class Plan:
     spare_nodes: int = 0
     layout: str = ""
     workloads: tuple[str, ...] = ()
+    copysets: bool = False
 
     def names(self) -> list[str]:
         """Return the names of the initial members, followed by the names of the nodes that may join later."""

@@ -76,7 +76,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
     is_swarm = plan.theme == SWARM
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
-        raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm,
+        raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
         keyspaces=swarm_keyspaces(plan) if is_swarm else {"default": _keyspace(plan)},
         limits=Limits() if is_swarm else _limits(plan), tombstone_grace_seconds=_GRACE_SECONDS,
         sites=plan.site_layout(),

@@ -42,6 +42,7 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
 CANCEL_LEAVE = "cancel_leave"
 RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
+COPYSETS = "copysets"
 
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
@@ -54,6 +55,7 @@ FEATURES: dict[str, Feature] = {
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),
+    COPYSETS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

@@ -75,7 +75,7 @@ def place(
         ValueError: A setting is invalid, two members have the same name, or ``previous`` has a different number of
             partitions.
     """
-    groups = _groups(members, partitions, replicas)
+    groups = placement_groups(members, partitions, replicas)
     if previous is not None and len(previous) != partitions:
         raise ValueError(
             f"the previous table has {len(previous)} partitions, not {partitions}: their number cannot be changed"
@@ -106,13 +106,13 @@ def load_bounds(
     """
     return {
         name: LoadBound(float(group.plan.shares[node]), float(group.plan.ruled_shares[node]), group.plan.bounds[node])
-        for group in _groups(members, partitions, replicas)
+        for group in placement_groups(members, partitions, replicas)
         for node, name in enumerate(group.names)
     }
 
 
 @dataclass(frozen=True, slots=True)
-class _Group:
+class Group:
     """The members that share N replicas of each partition, sorted by name. ``racks`` and ``plan`` use this order."""
 
     names: tuple[str, ...]
@@ -123,7 +123,7 @@ class _Group:
     plan: LoadPlan
 
 
-def _groups(members: Sequence[PlacedNode], partitions: int, replicas: int | Mapping[str, int]) -> list[_Group]:
+def placement_groups(members: Sequence[PlacedNode], partitions: int, replicas: int | Mapping[str, int]) -> list[Group]:
     partition_shift(partitions)
     ordered = sorted(members, key=lambda member: member.name)
     for member, following in pairwise(ordered):
@@ -146,7 +146,7 @@ def _groups(members: Sequence[PlacedNode], partitions: int, replicas: int | Mapp
     return groups
 
 
-def _group(members: Sequence[PlacedNode], partitions: int, replicas: int) -> _Group:
+def _group(members: Sequence[PlacedNode], partitions: int, replicas: int) -> Group:
     exact = [Fraction(str(member.weight)) for member in members]
     scale = lcm(*(weight.denominator for weight in exact))
     weights = tuple(int(weight * scale) for weight in exact)
@@ -155,7 +155,7 @@ def _group(members: Sequence[PlacedNode], partitions: int, replicas: int) -> _Gr
     count = min(replicas, len(members))
     rule = rack_rule([racks.count(rack) for rack in range(len(places))], count)
     plan = load_plan(weights, racks, rule, partitions, count)
-    return _Group(tuple(member.name for member in members), weights, racks, rule, count, plan)
+    return Group(tuple(member.name for member in members), weights, racks, rule, count, plan)
 
 
 class _GroupPlacement:
@@ -164,7 +164,7 @@ class _GroupPlacement:
     A replica is *fresh* if this call placed it. Only fresh replicas may be moved while open slots are filled.
     """
 
-    def __init__(self, group: _Group, previous: Table | None, partitions: int) -> None:
+    def __init__(self, group: Group, previous: Table | None, partitions: int) -> None:
         self._group = group
         self._plan = group.plan
         self._partitions = partitions

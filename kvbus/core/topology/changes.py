@@ -29,6 +29,7 @@ from dataclasses import replace
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.membership.features import DROP_KEYSPACE, needed_by
+from kvbus.core.placement.copysets import place_copysets
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.topology.document import Document, Entry, Move, Rows
 from kvbus.core.topology.member import Member
@@ -187,13 +188,30 @@ def pending_moves(document: Document) -> list[tuple[int, NodeIndex | None, NodeI
     return found
 
 
-def source_of(document: Document, partition: int) -> NodeIndex | None:
-    """Return the source node of a partition's next move.
+def source_of(document: Document, partition: int, target: NodeIndex) -> NodeIndex | None:
+    """Return the source node of a partition's next move to ``target``.
 
     The result is None if the source was force-removed, or if the move adds a replica and so has no source.
     """
-    source = next((owner for owner in document.owners[partition] if owner not in document.goal[partition]), None)
+    source = _replaced_owner(document, partition, target)
     return None if source is None or document.entries[source].is_gone else source
+
+
+def _replaced_owner(document: Document, partition: int, target: NodeIndex) -> NodeIndex | None:
+    """Return the owner whose replica ``target`` takes over, or None if the move adds a replica.
+
+    With copysets, several replicas of a partition often move in turn. A lost replica is replaced first. Otherwise the
+    target replaces the nearest owner, so that the replicas stay spread over racks and data centres between the moves.
+    Other clusters may have members of earlier versions, which always choose the first owner.
+    """
+    leaving = [owner for owner in document.owners[partition] if owner not in document.goal[partition]]
+    new = document.entries[target].member
+
+    def distance(owner: NodeIndex) -> tuple[bool, bool, bool]:
+        entry = document.entries[owner]
+        return not entry.is_gone, entry.member.dc != new.dc, entry.member.rack != new.rack
+
+    return min(leaving, key=distance, default=None) if document.copysets else next(iter(leaving), None)
 
 
 def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterable[int]) -> Document:
@@ -203,7 +221,7 @@ def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterab
     chosen = set(partitions).intersection(partitions_to_copy(document, target))
     for partition in sorted(chosen):
         row, goal = list(owners[partition]), document.goal[partition]
-        source = next((owner for owner in row if owner not in goal), None)
+        source = _replaced_owner(document, partition, target)
         if source is None:
             row.append(target)
         else:
@@ -336,7 +354,8 @@ def _goal(document: Document, entries: Sequence[Entry]) -> Rows:
         raise BadRequest("it is the only member; to delete the cluster, stop the node and delete its data directory")
     before = tuple(tuple(entries[node].member.name for node in row) for row in document.goal)
     members = [entries[node].member for node in staying.values()]
-    table = place_grouped(
+    place = place_copysets if document.copysets else place_grouped
+    table = place(
         before, members, partitions=len(document.goal), replicas=document.replicas, raft_groups=document.raft_groups
     )
     return tuple(tuple(staying[name] for name in row) for row in table)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, cast
 from zlib import crc32
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.membership.features import FEATURES, MODE_PREFIX, gated_values, is_allowed
+from kvbus.core.membership.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
@@ -97,6 +97,11 @@ class Document:
     """The replication factor with which the cluster was created, if ``replicas`` has been raised since."""
     dropped: tuple[DroppedKeyspace, ...] = ()
     """All keyspaces that were ever dropped, oldest first. A member may return with their records at any time."""
+
+    @property
+    def copysets(self) -> bool:
+        """Whether the cluster was created with ``[cluster] copysets = true``."""
+        return COPYSETS in self.features
 
     def generation_of(self, name: str) -> int:
         """Return the generation of the keyspace that has, or will next have, this name."""

@@ -8,6 +8,8 @@ from kvbus.core.capabilities import ALL_OWNERS, Capabilities, default_capabiliti
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.addresses import in_domain, is_wildcard
 from kvbus.core.membership.failure_detector import Verdict
+from kvbus.core.membership.features import COPYSETS
+from kvbus.core.placement.copysets import place_copysets
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.ring import partition_shift
@@ -51,6 +53,7 @@ class Topology:
         table: Table,
         raft_groups: int | None = None,
         leader_dc: str = "",
+        copysets: bool = False,
     ) -> None:
         index = {member.name: NodeIndex(i) for i, member in enumerate(members)}
         owners = tuple(tuple(index[name] for name in row) for row in table)
@@ -70,6 +73,7 @@ class Topology:
                 owners=owners,
                 goal=owners,
                 raft_groups=raft_groups,
+                features=(COPYSETS,) if copysets else (),
             )
         )
 
@@ -82,6 +86,7 @@ class Topology:
         replicas: int | Mapping[str, int],
         raft_groups: int | None = None,
         leader_dc: str = "",
+        copysets: bool = False,
     ) -> Topology:
         """Build epoch 1 from the initial members, whose short ids are their indexes by sorted name.
 
@@ -89,7 +94,8 @@ class Topology:
         """
         ordered = sorted(members, key=lambda member: member.name)
         holders = [member for member in ordered if not member.witness]
-        table = place_grouped(None, holders, partitions=partitions, replicas=replicas, raft_groups=raft_groups)
+        place = place_copysets if copysets else place_grouped
+        table = place(None, holders, partitions=partitions, replicas=replicas, raft_groups=raft_groups)
         return cls(
             epoch=Epoch(1),
             members=ordered,
@@ -98,6 +104,7 @@ class Topology:
             table=table,
             raft_groups=raft_groups,
             leader_dc=leader_dc,
+            copysets=copysets,
         )
 
     def owners_in(self, keyspace: Keyspace, capabilities: Capabilities | None = None) -> Sequence[Sequence[NodeIndex]]:
@@ -200,4 +207,5 @@ class Topology:
             ],
             "owners": [list(row) for row in self.owners],
             "moving": pending_moves(self.state),
+            **({"copysets": True} if self.state.copysets else {}),
         }

@@ -134,8 +134,9 @@ def _new_cluster_settings(
     dcs = [each.dc for each in machines if each.dc]
     copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in machines]
+    placement = {**partitions, "raft_groups": groups, **copies, "copysets": True}
     return {
-        "cluster": {"name": cluster, **partitions, "raft_groups": groups, **copies, "initial_members": members},
+        "cluster": {"name": cluster, **placement, "initial_members": members},
         "keyspaces": {"default": {"mode": "ap"}},
         "security": {"insecure": True} if insecure else {"keys": "."},
     }

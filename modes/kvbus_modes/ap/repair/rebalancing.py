@@ -114,7 +114,8 @@ class Rebalancer:
 
     def _copy_source(self, partition: int) -> NodeIndex | None:
         """Return the node to copy from. This is the source, or another owner if the source is corrupt or lost."""
-        source, corrupt = source_of(self._topology.state, partition), self._progress[partition].corrupt_peers
+        source = source_of(self._topology.state, partition, self._me)
+        corrupt = self._progress[partition].corrupt_peers
         if source is not None and source not in corrupt:
             return source
         reachable = self._links.reachable()

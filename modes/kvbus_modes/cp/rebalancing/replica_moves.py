@@ -236,4 +236,4 @@ class ReplicaMoves:
         """
         state = self._topology.state
         move = state.moves.get(number)
-        return source_of(state, number) if move is None else move.source
+        return source_of(state, number, self._me) if move is None else move.source

@@ -120,7 +120,7 @@ class TransferSource:
             out.trace("damaged", reason=str(error))
             self._reject(peer, number, request, LEADS * is_leader, out)
             has_more = False
-        if is_leader and not has_more and source_of(self._topology.state, number) == self._me:
+        if is_leader and not has_more and source_of(self._topology.state, number, peer) == self._me:
             step_down(number)
 
     def due_at(self) -> float:
