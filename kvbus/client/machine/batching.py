@@ -1,6 +1,6 @@
 """Batching of operations into frames.
 
-Gets or puts with the same keyspace, options and replica set share a frame. Every other operation has its own frame. The
+Gets or puts with the same keyspace, options and coordinator share a frame. Every other operation has its own frame. The
 state machine, not this module, orders the operations on a key.
 
 Source: PROTOCOL.md, "Body".
@@ -8,7 +8,7 @@ Source: PROTOCOL.md, "Body".
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
@@ -29,8 +29,8 @@ Shared = tuple[str, RequestParams, int, float]
 class Frame:
     """Operations that are sent to one node in one request.
 
-    ``group`` is the number of their replica set in the routing table. ``size_bytes`` is the total size of a batch's
-    keys, values and contexts.
+    ``group`` is the number of a replica set in the routing table that has their coordinator. ``size_bytes`` is the
+    total size of a batch's keys, values and contexts.
     """
 
     __slots__ = ("group", "operations", "size_bytes")
@@ -79,11 +79,17 @@ class Frame:
 
 
 def pack(
-    operations: Iterable[Operation], table: RoutingTable | None, *, packing: bool, batch_keys: int = FRAME_KEYS
+    operations: Iterable[Operation],
+    table: RoutingTable | None,
+    *,
+    packing: bool,
+    batch_keys: int = FRAME_KEYS,
+    merged: Sequence[int] = (),
 ) -> list[Frame]:
     """Group ``operations`` into frames. Only gets may share a key.
 
     If ``table`` is None, the requests may go to any node. If ``packing`` is false, each operation has its own frame.
+    ``merged`` maps each replica set to the set whose frames it shares.
     """
     frames: list[Frame] = []
     open_frames: dict[Shared, Frame] = {}
@@ -92,7 +98,14 @@ def pack(
     everywhere = table is not None and len(table.groups) == 1
     for operation in operations:
         key, kind, terms = operation.key, operation.kind, operation.terms
-        group = ANY_NODE if table is None or key is None else 0 if everywhere else table.group_of(terms.keyspace, key)
+        if table is None or key is None:
+            group = ANY_NODE
+        elif everywhere:
+            group = 0
+        else:
+            group = table.group_of(terms.keyspace, key)
+            if merged:
+                group = merged[group]
         if key is None or not packing or operation.alone or kind not in BATCH_FOR:
             single = Frame(group)
             frames.append(single)

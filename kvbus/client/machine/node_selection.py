@@ -55,6 +55,10 @@ class NodeConnections:
     def is_up(self, address: str) -> bool:
         return self._states.get(address) is LinkState.UP
 
+    def is_usable(self, address: str, now: float) -> bool:
+        """Return whether ``address`` is up and is not being avoided."""
+        return self._states.get(address) is LinkState.UP and self._avoided.get(address, 0.0) <= now
+
     def set(self, address: str, state: LinkState) -> None:
         """Record a connection's state. An address that is no longer in use is ignored."""
         if address in self._states:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -34,6 +35,7 @@ class RoutingTable:
 
     Attributes:
         groups: The client addresses of the replicas in each replica set.
+        sizes: The number of partitions of each replica set.
         members: The identities of the nodes, by client address.
         node_ids: The ids of all nodes, by name.
         holders: The addresses of the nodes that own a partition. It is empty if every node owns one.
@@ -63,6 +65,7 @@ class RoutingTable:
             if number == len(self.groups):
                 self.groups.append(tuple(nodes[node][0] for node in replicas if nodes[node][0]))
             self._group_of.append(number)
+        self.sizes = Counter(self._group_of)
         holders = dict.fromkeys(address for group in self.groups for address in group)
         self.holders = () if holders.keys() >= self.members.keys() else tuple(holders)
         self._runs = {keyspace: len(owners) // count for keyspace, count in raft_groups.items()}

@@ -33,6 +33,7 @@ from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
+from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import HELLO_ID, Handshakes
 from kvbus.client.machine.locality import Locality
@@ -140,6 +141,8 @@ class ClientMachine:
         self._open_operations = 0
         self._next_id = 0
         self._first_home = first_home
+        # This is None if there is at most one replica set.
+        self._coordinators: Coordinators | None = None
         self._first_used: tuple[str, ...] = ()
         self._flush_threshold = self._frame_keys = frame_keys
 
@@ -204,7 +207,9 @@ class ClientMachine:
         homes: dict[int, str | None] = {}
         too_large: list[Operation] = []
         table = self._discovery.table if self._discovery is not None else None
-        for frame in pack(operations, table, packing=self._packing, batch_keys=self._handshakes.batch_keys):
+        merged = () if self._coordinators is None or len(operations) == 1 else self._merged(self._coordinators, now)
+        batch_keys = self._handshakes.batch_keys
+        for frame in pack(operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged):
             group = frame.group
             if group not in homes:
                 homes[group] = self._choose_node(group, now)
@@ -218,7 +223,7 @@ class ClientMachine:
             if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
                 kept += frame.operations
                 continue
-            self._orders.fill(frame, self._handshakes.batch_keys)
+            self._orders.fill(frame, batch_keys)
             self._next_id += 1
             body = frame.encode(self._next_id, now)
             if len(body) > REQUEST_BYTES:
@@ -359,8 +364,21 @@ class ClientMachine:
         """Return whether an eighth of the in-flight window is free, which makes batching more frames worthwhile."""
         return len(self._in_flight) <= MAX_FRAMES_IN_FLIGHT * 7 // 8
 
+    def _merged(self, coordinators: Coordinators, now: float) -> Sequence[int]:
+        """Return which replica sets share frames. The sets of an unusable coordinator need different substitutes."""
+        if all(self.links.is_usable(address, now) for address in coordinators.addresses):
+            return coordinators.merged
+        return ()
+
+    def _choose_coordinators(self, table: RoutingTable) -> None:
+        is_single = len(table.groups) == 1
+        self._coordinators = None if is_single else Coordinators(table, self.links.near, self._first_home)
+
     def _choose_node(self, group: int, now: float) -> str | None:
-        if self._discovery is None:
+        chosen = None if self._coordinators is None else self._coordinators.of_group.get(group)
+        if chosen is not None and self.links.is_usable(chosen, now):
+            address = chosen
+        elif self._discovery is None:
             address = self.links.first(now)
         else:
             table = self._discovery.table
@@ -409,6 +427,8 @@ class ClientMachine:
             self.links.set(address, LinkState.UP)
             self._locality.record_round_trip(address, now - said_at)
             self.links.near = self._locality.near
+            if self._coordinators is not None and self._coordinators.near != self.links.near:
+                self._choose_coordinators(self._coordinators.table)
 
     def _refuse(self, objections: Mapping[str, str]) -> None:
         for address, objection in objections.items():
@@ -442,6 +462,7 @@ class ClientMachine:
             self._refuse(self._handshakes.apply_topology(table))
             self._locality.set_data_centres(table.dcs)
             self.links.near = self._locality.near
+            self._choose_coordinators(table)
             # Keep connections with requests in flight, because a node that has left still replies to them.
             asked = [request.address for request in self._in_flight.values()]
             for address in self.links.set_members((*table.members, *asked)):
