@@ -9,6 +9,8 @@ from kvbus.config.data_centres import critical_dcs
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
 from kvbus.core.membership.addresses import is_wildcard
+from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
+from kvbus.core.topology import Topology
 from kvbus.plugins import mode_capabilities
 
 _PURPOSES = ("client", "peer", "gossip")
@@ -20,6 +22,7 @@ def config_warnings(config: NodeConfig) -> list[str]:
         *_unusable_addresses(config),
         *address_warnings(config),
         *_replicas(config),
+        *_shared_hosts(config),
         *_empty_data_centres(config),
         *_critical_data_centres(config),
     ]
@@ -77,6 +80,18 @@ def _replicas(config: NodeConfig) -> list[str]:
         f"[cluster] replicas asks for {asked} replicas of each key, but the members can hold only {there}; "
         "add members, or lower the replication factor"
     ]
+
+
+def _shared_hosts(config: NodeConfig) -> list[str]:
+    """Warn if the initial placement puts several replicas of a partition on one host."""
+    hosts = [host for member in config.members if (host := host_of(member.client))]
+    if len(set(hosts)) == len(hosts):
+        return []
+    first = Topology.first(
+        members=config.members, partitions=config.partitions, replicas=config.replicas,
+        raft_groups=config.raft_groups, copysets=config.copysets,
+    )  # fmt: skip
+    return shared_host_warnings([host_of(member.client) for member in first.members], first.owners)
 
 
 def _empty_data_centres(config: NodeConfig) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import cast
 
 import typer
@@ -15,11 +15,12 @@ from kvbus.cli.options import (
     FolderOption,
     OutputOption,
 )
-from kvbus.cli.output import EXIT_ERROR, Output, print_json, report_errors, say
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.cli.status.findings import findings, names
 from kvbus.cli.status.survey import survey
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 
 
 def check(
@@ -32,7 +33,7 @@ def check(
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
     It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
-    replicas.
+    replicas. It also warns on standard error if replicas of a partition share a host, which is not a failure.
     """
     with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
@@ -50,5 +51,13 @@ def check(
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
         )
         say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up{replicas}")
+    for warning in _warnings(found.topology):
+        print_stderr(f"kvbus: {warning}")
     if wrong:
         raise typer.Exit(EXIT_ERROR)
+
+
+def _warnings(topology: Mapping[str, object]) -> list[str]:
+    nodes = cast("Sequence[Mapping[str, str | None]]", topology["nodes"])
+    hosts = [host_of(node["client"] or "") for node in nodes]
+    return shared_host_warnings(hosts, cast("Sequence[Sequence[int]]", topology["owners"]))

@@ -35,6 +35,12 @@ def init(
             metavar="N", min=1, max=1000, help="Choose partitions and Raft groups for a cluster that grows to N nodes."
         ),
     ] = None,
+    nodes_per_machine: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, max=64, help="Run N nodes on each machine to use more cores. Each machine is a rack."
+        ),
+    ] = None,
 ) -> None:
     """Generate the files for a multi-machine cluster and print the deployment steps.
 
@@ -45,7 +51,13 @@ def init(
     from kvbus.cli.cluster.init.plan import KEYS, plan
 
     with report_errors(Output.TABLE):
-        made = plan(folder, machines(members), insecure=insecure, expected_nodes=expect_nodes)
+        made = plan(
+            folder,
+            machines(members),
+            insecure=insecure,
+            expected_nodes=expect_nodes,
+            nodes_per_machine=nodes_per_machine,
+        )
         reuses_keys = made.reuses_keys(folder)
         made.write(folder)
         if reuses_keys:
@@ -55,13 +67,14 @@ def init(
 
 def _print_steps(folder: Path, made: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
-    from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, UNIT_FILE
+    from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, TEMPLATE_UNIT_FILE, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 
     where = shell_word(folder)
-    own = f"{_CONFIG_DIR}/*.toml {_CONFIG_DIR}/*.key" if made.is_secured else f"{_CONFIG_DIR}/{CONFIG_FILE}"
+    configs = f"{_CONFIG_DIR}/{'*.toml' if made.is_secured or made.instances else CONFIG_FILE}"
+    own = f"{configs} {_CONFIG_DIR}/*.key" if made.is_secured else configs
     key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.is_secured else ""
-    clients = [*made.join_addresses, *(machine.client for machine in made.machines)]
+    clients = [*made.join_addresses, *(node.client for node in made.nodes if node.number <= 1)]
     say(f"{where} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
     say(f"  useradd --system kvbus; install -d {_CONFIG_DIR}")
     say("On this machine:")
@@ -69,7 +82,11 @@ def _print_steps(folder: Path, made: Plan) -> None:
         say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_CONFIG_DIR}/")
     say("On each machine:")
     say(f"  chown kvbus {own}")
-    say(f"  systemctl enable --now {_CONFIG_DIR}/{UNIT_FILE}")
+    if made.instances:
+        say(f"  cp {_CONFIG_DIR}/{TEMPLATE_UNIT_FILE} /etc/systemd/system/")
+        say(f"  systemctl enable --now {' '.join(f'kvbus@{number}' for number in made.instances)}")
+    else:
+        say(f"  systemctl enable --now {_CONFIG_DIR}/{UNIT_FILE}")
     say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")

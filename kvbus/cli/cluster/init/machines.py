@@ -11,6 +11,7 @@ from kvbus.errors import ConfigError
 
 DATA_DIR = "/var/lib/kvbus"
 CLIENT_PORT, PEER_PORT, GOSSIP_PORT, HTTP_PORT = 7400, 7401, 7402, 7403
+_PORTS_PER_NODE = 10
 _EXAMPLE = "n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3"
 _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,63}")
 _HOST = re.compile(r"[A-Za-z0-9_.-]+")
@@ -18,7 +19,7 @@ _HOST = re.compile(r"[A-Za-z0-9_.-]+")
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A machine that runs one node.
+    """A machine that runs one or more nodes.
 
     ``host`` is a host name or an IP address, with brackets around an IPv6 address. ``dc`` may be empty.
     """
@@ -27,36 +28,72 @@ class Machine:
     host: str
     dc: str = ""
 
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node on a machine.
+
+    If the cluster has several nodes per machine, ``number`` counts them from 1, and each machine is a rack. Otherwise
+    ``number`` is 0, and the node has the name of its machine.
+    """
+
+    machine: Machine
+    number: int = 0
+
+    @property
+    def name(self) -> str:
+        """The node's name."""
+        return f"{self.machine.name}-{self.number}" if self.number else self.machine.name
+
     @property
     def client(self) -> str:
         """The node's client address."""
-        return f"tcp://{self.host}:{CLIENT_PORT}"
+        return self._endpoints(self.machine.host)["client"]
 
     def member(self) -> dict[str, object]:
         """Return the node's entry in ``initial_members``."""
-        place = {"dc": self.dc} if self.dc else {}
-        peer, gossip = (f"tcp://{self.host}:{port}" for port in (PEER_PORT, GOSSIP_PORT))
-        return {"name": self.name, **place, "client": self.client, "peer": peer, "gossip": gossip}
+        return {"name": self.name, **self._location(), **self._endpoints(self.machine.host)}
 
     def own_settings(self, *, joins: bool) -> dict[str, object]:
         """Return the settings that are specific to this node.
 
-        A node that ``joins`` is not in ``initial_members``, so its own settings include its data centre and host name.
+        A node that ``joins`` is not in ``initial_members``, so its own settings include its location and host name.
         """
-        is_named = _ip(self.host) is None
-        place = {"dc": self.dc} if self.dc and joins else {}
-        reached = {"host": self.host} if is_named and joins else {}
+        host = self.machine.host
+        is_named = _ip(host) is None
+        place = self._location() if joins else {}
+        reached = {"host": host} if is_named and joins else {}
         # A socket can bind to an IP address, but not to a host name.
-        here = "0.0.0.0" if is_named else self.host
+        here = "0.0.0.0" if is_named else host
+        data_dir = f"{DATA_DIR}/{self.number}" if self.number else DATA_DIR
         return {
-            "node": {"name": self.name, "data_dir": DATA_DIR, **place, **reached},
-            "listen": {
-                "client": f"tcp://{here}:{CLIENT_PORT}",
-                "peer": f"tcp://{here}:{PEER_PORT}",
-                "gossip": f"tcp://{here}:{GOSSIP_PORT}",
-                "http": f"{here}:{HTTP_PORT}",
-            },
+            "node": {"name": self.name, "data_dir": data_dir, **place, **reached},
+            "listen": {**self._endpoints(here), "http": f"{here}:{self._port(HTTP_PORT)}"},
         }
+
+    def _location(self) -> dict[str, str]:
+        machine = self.machine
+        return {**({"dc": machine.dc} if machine.dc else {}), **({"rack": machine.name} if self.number else {})}
+
+    def _endpoints(self, host: str) -> dict[str, str]:
+        ports = {"client": CLIENT_PORT, "peer": PEER_PORT, "gossip": GOSSIP_PORT}
+        return {purpose: f"tcp://{host}:{self._port(port)}" for purpose, port in ports.items()}
+
+    def _port(self, first: int) -> int:
+        return first + _PORTS_PER_NODE * max(0, self.number - 1)
+
+
+def nodes_on(found: Sequence[Machine], numbers: Sequence[int]) -> list[Node]:
+    """Return a node for each machine and number.
+
+    Raises:
+        ConfigError: A node's name would be too long.
+    """
+    nodes = [Node(machine, number) for machine in found for number in numbers]
+    for node in nodes:
+        if _NAME.fullmatch(node.name) is None:
+            raise ConfigError(f"--members: the node name {node.name} exceeds 64 characters; shorten the machine's name")
+    return nodes
 
 
 def machines(text: str) -> list[Machine]:

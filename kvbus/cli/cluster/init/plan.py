@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from kvbus.cli.cluster.init.machines import Machine, check_data_centres
+from kvbus.cli.cluster.init.machines import Machine, Node, check_data_centres, nodes_on
 from kvbus.config.loader import load_config
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
@@ -20,6 +21,15 @@ from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, 
 from kvbus.security.new_keys import make_cluster
 
 CONFIG_FILE, UNIT_FILE, KEYS = "kvbus.toml", "kvbus.service", "keys"
+TEMPLATE_UNIT_FILE = "kvbus@.service"
+_NUMBERED_CONFIG_FILE = "kvbus-{}.toml"
+_TEMPLATE_CHANGES = {
+    "systemctl edit kvbus": "systemctl edit kvbus@",
+    "Description=kvbus node": "Description=kvbus node %i",
+    CONFIG_FILE: _NUMBERED_CONFIG_FILE.format("%i"),
+    "StateDirectory=kvbus": "StateDirectory=kvbus/%i",
+}
+"""The replacements that turn the unit into a template unit, whose instance name is the node's number."""
 _HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
 _MAX_REPLICAS = 3
 # Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
@@ -32,13 +42,23 @@ _MANY_NODES, _PARTITIONS_FOR_MANY = 20, 256
 class Plan:
     """The files to generate for a set of machines.
 
-    ``shared`` holds the configuration sections that are the same on all ``machines``. ``asked`` holds the addresses of
-    the existing nodes through which the machines join, and is empty for a new cluster.
+    ``shared`` holds the configuration sections that are the same on all ``nodes``. ``join_addresses`` holds the
+    addresses of the existing nodes through which the new ones join, and is empty for a new cluster.
     """
 
-    machines: Sequence[Machine]
+    nodes: Sequence[Node]
     shared: Mapping[str, object]
     join_addresses: Sequence[str] = ()
+
+    @property
+    def machines(self) -> list[Machine]:
+        """The machines on which the nodes run."""
+        return list(dict.fromkeys(node.machine for node in self.nodes))
+
+    @property
+    def instances(self) -> list[int]:
+        """The instances of the template unit on each machine. The list is empty if the plain unit is used."""
+        return sorted({node.number for node in self.nodes if node.number})
 
     @property
     def is_secured(self) -> bool:
@@ -91,9 +111,14 @@ class Plan:
 
     def _write_machine(self, place: Path, machine: Machine) -> None:
         place.mkdir()
-        settings = toml_text({**machine.own_settings(joins=bool(self.join_addresses)), **self.shared})
-        (place / CONFIG_FILE).write_text(_HEADING.format(machine.name) + settings, encoding="utf-8")
-        (place / UNIT_FILE).write_bytes(files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_bytes())
+        for node in (node for node in self.nodes if node.machine == machine):
+            settings = toml_text({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
+            name = _NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
+            (place / name).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
+        unit = files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_text(encoding="utf-8")
+        for plain, templated in _TEMPLATE_CHANGES.items() if self.instances else ():
+            unit = unit.replace(plain, templated)
+        (place / (TEMPLATE_UNIT_FILE if self.instances else UNIT_FILE)).write_bytes(unit.encode())
         if self.is_secured:
             # Use symbolic links, so that the directory has the current credentials whenever it is copied to its
             # machine.
@@ -101,16 +126,31 @@ class Plan:
                 (place / name).symlink_to(Path("..", KEYS, name))
 
 
-def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool, expected_nodes: int | None = None) -> Plan:
+def plan(
+    folder: Path,
+    machines: Sequence[Machine],
+    *,
+    insecure: bool,
+    expected_nodes: int | None = None,
+    nodes_per_machine: int | None = None,
+) -> Plan:
     """Plan a new cluster, or plan joining nodes if ``folder`` already contains the files of a cluster.
 
     Raises:
         ConfigError: An existing file cannot be read, or the nodes cannot join the existing cluster.
     """
-    configs = {path: read_toml(path) for path in sorted(folder.glob(f"*/{CONFIG_FILE}"))}
+    numbered = sorted(folder.glob(f"*/{_NUMBERED_CONFIG_FILE.format('[1-9]*')}"))
+    plain = sorted(folder.glob(f"*/{CONFIG_FILE}"))
+    configs = {path: read_toml(path) for path in plain or numbered}
+    if plain and (nodes_per_machine or 1) > 1:
+        # The existing nodes share one rack, so the rack rule would put a replica of every key on the new machine.
+        raise ConfigError(f"{folder} contains a cluster with one node per machine; omit --nodes-per-machine")
+    count = nodes_per_machine or max(Counter(path.parent for path in configs).values(), default=1)
+    is_numbered = not plain and (count > 1 or bool(numbered))
+    nodes = nodes_on(machines, range(1, count + 1) if is_numbered else [0])
     if not configs:
         name = cluster_name(folder.absolute())
-        return Plan(machines, _new_cluster_settings(name, machines, expected_nodes, insecure=insecure))
+        return Plan(nodes, _new_cluster_settings(name, nodes, expected_nodes, insecure=insecure))
     if expected_nodes is not None:
         raise ConfigError(
             f"{folder} already contains a cluster, whose partitions and Raft groups cannot change; omit --expect-nodes"
@@ -119,21 +159,22 @@ def plan(folder: Path, machines: Sequence[Machine], *, insecure: bool, expected_
         raise ConfigError(
             f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
         )
-    return _join_plan(configs, machines)
+    return _join_plan(configs, nodes)
 
 
 def _new_cluster_settings(
-    cluster: str, machines: Sequence[Machine], expected_nodes: int | None, *, insecure: bool
+    cluster: str, nodes: Sequence[Node], expected_nodes: int | None, *, insecure: bool
 ) -> Mapping[str, object]:
-    if expected_nodes is not None and expected_nodes < len(machines):
-        raise ConfigError(f"--expect-nodes must be at least {len(machines)}, the number of machines in --members")
+    if expected_nodes is not None and expected_nodes < len(nodes):
+        what = "nodes on the machines" if nodes[0].number else "machines"
+        raise ConfigError(f"--expect-nodes must be at least {len(nodes)}, the number of {what} in --members")
     groups = _RAFT_GROUPS
-    while groups * _NODES_PER_GROUP_SET < (expected_nodes or len(machines)) * _RAFT_GROUPS:
+    while groups * _NODES_PER_GROUP_SET < (expected_nodes or len(nodes)) * _RAFT_GROUPS:
         groups *= 2
     partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if (expected_nodes or 0) >= _MANY_NODES else {}
-    dcs = [each.dc for each in machines if each.dc]
+    dcs = [each.dc for each in dict.fromkeys(node.machine for node in nodes) if each.dc]
     copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
-    members = [each.member() for each in machines]
+    members = [each.member() for each in nodes]
     placement = {**partitions, "raft_groups": groups, **copies, "copysets": True}
     return {
         "cluster": {"name": cluster, **placement, "initial_members": members},
@@ -142,27 +183,28 @@ def _new_cluster_settings(
     }
 
 
-def _join_plan(configs: Mapping[Path, Mapping[str, object]], machines: Sequence[Machine]) -> Plan:
+def _join_plan(configs: Mapping[Path, Mapping[str, object]], nodes: Sequence[Node]) -> Plan:
     """Plan joining nodes that have the same settings as the existing nodes."""
     came_later = [load_config(path, {}) for path, each in configs.items() if "join" in _table(each, "cluster")]
     had = next((each for each in configs.values() if "initial_members" in _table(each, "cluster")), None)
     had = had or next(iter(configs.values()))
     cluster = _table(had, "cluster")
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
-    check_data_centres([*machines, *(Machine(each["name"], "", each.get("dc", "")) for each in members)])
-    names = [machine.name for machine in machines]
+    founders = (Machine(each["name"], "", each.get("dc", "")) for each in members)
+    check_data_centres([*(node.machine for node in nodes), *founders])
+    names = [node.name for node in nodes]
     # A node that replaced an initial member has a different address. Only that node's own configuration file records
     # the new address.
     clients = {each["name"]: each["client"] for each in members}
     clients |= {member.name: member.client for config in came_later for member in config.members}
-    new = {machine.client: machine for machine in machines}
+    new = {node.client: node.machine for node in nodes}
     for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
         if owner not in names and (same := new.get(clients.get(owner, ""))):
             raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own address")
     # A new machine may reuse the address of a member that was force-removed.
     asked = [client for name, client in clients.items() if name not in names and client not in new]
     shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}
-    return Plan(machines, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)
+    return Plan(nodes, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)
 
 
 def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:

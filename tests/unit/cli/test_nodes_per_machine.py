@@ -1,0 +1,90 @@
+"""``kvbus init --nodes-per-machine``, and the warnings about replicas that share a host."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import nullcontext
+from importlib import import_module
+
+import pytest
+from typer.testing import CliRunner
+
+from kvbus.cli.main import app
+from kvbus.cli.status.survey import Survey
+from kvbus.config.loader import load_config
+from kvbus.config.warnings import config_warnings
+from kvbus.core.placement.shared_hosts import host_of
+from kvbus.node.data_directory import topology_of
+
+THREE = "a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
+FOUR_EACH = ("--nodes-per-machine", "4")
+
+
+def init(folder, members, *more):
+    return CliRunner().invoke(app, ["init", "--members", members, "--dir", str(folder), *more])
+
+
+def configs(folder, machine="*"):
+    return [load_config(path, {}) for path in sorted(folder.glob(f"{machine}/kvbus-*.toml"))]
+
+
+def test_every_partition_has_one_replica_on_each_machine(tmp_path):
+    assert "systemctl enable --now kvbus@1 kvbus@2 kvbus@3 kvbus@4\n" in init(tmp_path, THREE, *FOUR_EACH).output
+    found = configs(tmp_path)
+    assert len({each.agreement() for each in found}) == 1
+    assert len({address for each in found for address in (each.listen.client, each.listen.http)}) == 24
+    assert [each.listen.peer for each in found] == [member.peer for member in found[0].members]
+    assert config_warnings(found[0]) == []
+    topology = topology_of(found[0], None)
+    assert (len(topology.groups), topology.raft_groups) == (4, 32)
+    assert all(len({host_of(topology.members[node].client) for node in row}) == 3 for row in topology.owners)
+
+
+def test_each_instance_of_the_unit_has_its_own_configuration_and_data(tmp_path):
+    init(tmp_path, THREE, *FOUR_EACH)
+    unit = (tmp_path / "b" / "kvbus@.service").read_text().replace("%i", "3")
+    config = load_config(tmp_path / "b" / re.findall(r"--config /etc/kvbus/(.*)", unit)[0], {})
+    assert (config.name, config.data_dir) == ("b-3", "/var/lib/" + re.findall(r"StateDirectory=(.*)", unit)[0])
+
+
+@pytest.mark.parametrize(("option", "count"), [((), 4), (("--nodes-per-machine", "1"), 1)])
+def test_a_machine_that_joins_is_a_new_rack(tmp_path, option, count):
+    init(tmp_path, THREE, *FOUR_EACH)
+    init(tmp_path, "d=10.0.0.4", *option)
+    assert [(each.members[0].rack, len(each.join)) for each in configs(tmp_path, "d")] == [("d", 12)] * count
+    assert "10.0.0.4 is the address of d-1" in init(tmp_path, "e=10.0.0.4").output
+
+
+def test_a_data_centre_has_at_most_one_replica_per_machine(tmp_path):
+    init(tmp_path, "a@east=10.0.0.1,b@east=10.0.0.2,c@west=10.0.0.3", *FOUR_EACH)
+    assert configs(tmp_path, "a")[0].replicas == {"east": 2, "west": 1}
+
+
+def test_unusable_requests_write_nothing(tmp_path):
+    assert "shorten the machine's name" in init(tmp_path, "x" * 64 + "=10.0.0.1", *FOUR_EACH).output
+    assert "at least 12" in init(tmp_path, THREE, *FOUR_EACH, "--expect-nodes", "5").output
+    assert not list(tmp_path.iterdir())
+    init(tmp_path, THREE)
+    assert "omit --nodes-per-machine" in init(tmp_path, "d=10.0.0.4", *FOUR_EACH).output
+    assert not (tmp_path / "d").exists()
+
+
+def test_check_config_warns_if_machines_are_not_racks(tmp_path):
+    init(tmp_path, THREE, *FOUR_EACH)
+    path = tmp_path / "a" / "kvbus-1.toml"
+    path.write_text(re.sub(r'rack = "."', 'rack = "r1"', path.read_text()))
+    assert "of 64 partitions have several replicas on host 10.0.0.1" in config_warnings(load_config(path, {}))[0]
+
+
+@pytest.mark.parametrize(("host", "warns"), [("db1", True), ("[fd00::1]", True), ("127.0.0.1", False)])
+def test_check_warns_without_failing(monkeypatch, host, warns):
+    check = import_module("kvbus.cli.status.check")
+    nodes = [{"client": f"tcp://{host}:7400"}, {"client": f"tcp://{host}:7410"}, {"client": None}]
+    found = Survey("a", {"cluster": "c"}, {"nodes": nodes, "owners": [[0, 1], [1, 2]]}, [], {})
+    monkeypatch.setattr(check, "connected", lambda *_: nullcontext())
+    monkeypatch.setattr(check, "survey", lambda *_: found)
+    monkeypatch.setattr(check, "findings", lambda _: [])
+    done = CliRunner().invoke(app, ["check", "--output", "json"])
+    assert (done.exit_code, json.loads(done.stdout)["ok"]) == (0, True)
+    assert ("1 of 2 partitions have several replicas" in done.stderr) == warns
