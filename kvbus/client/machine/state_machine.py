@@ -365,8 +365,13 @@ class ClientMachine:
         return len(self._in_flight) <= MAX_FRAMES_IN_FLIGHT * 7 // 8
 
     def _merged(self, coordinators: Coordinators, now: float) -> Sequence[int]:
-        """Return which replica sets share frames. The sets of an unusable coordinator need different substitutes."""
-        if all(self.links.is_usable(address, now) for address in coordinators.addresses):
+        """Return which replica sets share frames.
+
+        No sets do while an owner is unusable. A frame has one reply, so a set without a quorum would delay the other
+        sets and mark their results as degraded.
+        """
+        table = coordinators.table
+        if all(self.links.is_usable(address, now) for address in table.holders or table.members):
             return coordinators.merged
         return ()
 
@@ -377,7 +382,7 @@ class ClientMachine:
     def _choose_node(self, group: int, now: float) -> str | None:
         chosen = None if self._coordinators is None else self._coordinators.of_group.get(group)
         if chosen is not None and self.links.is_usable(chosen, now):
-            address = chosen
+            address: str | None = chosen
         elif self._discovery is None:
             address = self.links.first(now)
         else:

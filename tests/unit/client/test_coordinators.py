@@ -66,6 +66,13 @@ def test_other_replicas_replace_a_coordinator_that_is_down_or_avoided(is_down):
     assert lost not in found.values()
 
 
+def test_replica_sets_have_separate_frames_while_any_owner_is_down():
+    machine, table = connected(), RoutingTable.from_reply(reply())
+    used = {send.address for send in sent(connected(), *map(get, KEYS))}
+    machine.links.set(min(set(NODES) - used), LinkState.DOWN)
+    assert len(sent(machine, *map(get, KEYS))) == len({table.group_of("default", key) for key in KEYS})
+
+
 def test_local_replicas_are_preferred():
     near = frozenset(NODES[::3])
     assert set(Coordinators(RoutingTable.from_reply(reply()), near, 5).addresses) == near
