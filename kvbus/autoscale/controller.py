@@ -2,7 +2,8 @@
 
 A *provider* starts and stops the nodes. Every action is derived from the state that the cluster and the provider
 report. A controller can therefore be killed at any moment, and a new controller can take over on any machine. The new
-controller does not know how long the load has been high or low, so it restarts its waiting periods.
+controller does not know how long the load has been high or low, so it restarts its waiting periods. It also does not
+continue a resize by several nodes, but decides again from the load.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class Controller:
         self.cluster_name = ""
         self._history: deque[Sample] = deque()
         self._linger = linger
+        # The size at which the current resize by several nodes ends.
+        self._goal: int | None = None
         # ``_requested_at`` maps each new node to the time at which the provider was asked to start it. ``_left_at``
         # maps each former member to the time at which the controller first saw that it had left.
         self._requested_at: dict[str, float] = {}
@@ -83,10 +86,16 @@ class Controller:
             self._record_sample(view, now)
             # A cluster cannot have fewer nodes than its replication factor.
             least = max(self._rules.min, view.copies)
-            rules = replace(self._rules, min=least, max=max(self._rules.max, least))
-            decision = decide(rules, self._history, now)
+            stride, nodes = view.copies if view.copysets else 1, len(view.staying)
+            rules = replace(self._rules, min=least, max=max(self._rules.max, least), stride=stride)
+            if self._goal is not None and not 0 < abs(self._goal - nodes) <= stride:
+                self._goal = None
+            decision = decide(rules, self._history, now, self._goal)
             if decision.step and not self._is_dry:
                 self._step(decision, rules, view, now)
+                goal = self._goal or rules.next_size(nodes, decision.step)
+                continues = rules.min <= nodes <= rules.max and goal != nodes + decision.step
+                self._goal = goal if continues else None
         except (KvbusError, OSError) as error:
             return Decision(0, "failed", " ".join(str(error).split()))
         return decision

@@ -4,6 +4,10 @@ The policy is target tracking, as in AWS and Kubernetes. The desired number of n
 target load per node. Scaling out requires this number to exceed the current size continuously for ``out_after``
 seconds. Scaling in requires it to stay below the current size for ``in_after`` seconds. A short spike or lull therefore
 changes nothing.
+
+A cluster with copysets is cheapest to run if its size is a multiple of the replication factor. A size in between has
+more replica sets, and the busiest node may be no less busy. Such a cluster is therefore resized from one multiple to
+the next, one node at a time.
 """
 
 from __future__ import annotations
@@ -30,6 +34,13 @@ class Rules:
     out_after: float = 120.0
     in_after: float = 900.0
     pause: float = 300.0
+    stride: int = 1
+    """The cluster is resized to multiples of this number, as far as ``min`` and ``max`` allow."""
+
+    def next_size(self, nodes: int, step: int) -> int:
+        """Return the size at which scaling out (``step`` is 1) or scaling in (``step`` is -1) from ``nodes`` ends."""
+        multiple = nodes // self.stride + 1 if step > 0 else (nodes - 1) // self.stride
+        return max(self.min, min(self.max, multiple * self.stride))
 
     @property
     def window_seconds(self) -> float:
@@ -75,13 +86,18 @@ def desired_nodes(rules: Rules, sample: Sample) -> float:
     return sample.nodes * max((sample.load or 0.0) / rules.target, sample.disk / rules.disk_target)
 
 
-def decide(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
-    """Decide the next step. ``history`` lists the samples, oldest first, and spans at least ``window_seconds``."""
+def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None = None) -> Decision:
+    """Decide the next step. ``history`` lists the samples, oldest first, and spans at least ``window_seconds``.
+
+    ``goal`` is the size at which a resize in progress ends.
+    """
     last = history[-1]
     if last.away:
         return Decision(0, "member away", f"{last.away}: scaling is suspended until all members are up")
     if last.change:
         return Decision(0, "change under way", last.change)
+    if goal is not None and goal != last.nodes:
+        return Decision(1 if goal > last.nodes else -1, "resizing", f"the cluster is being resized to {goal} nodes")
     quiet = now - _changed_at(history)
     if quiet < rules.pause:
         return Decision(0, "pause", f"membership has been stable for {quiet:.0f} s of {rules.pause:.0f} s")
@@ -104,7 +120,7 @@ def _by_target(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
         if since < rules.out_after:
             return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.out_after:.0f} s")
         return Decision(1, "above target", figures)
-    room = SCALE_IN_THRESHOLD * (last.nodes - 1)
+    room = SCALE_IN_THRESHOLD * min(last.nodes - 1, rules.next_size(last.nodes, -1))
     if desired_nodes(rules, last) > room:
         return Decision(0, "on target", figures)
     if last.nodes == rules.min:

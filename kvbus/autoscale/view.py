@@ -45,6 +45,8 @@ class View:
     """The replication factor."""
     dcs: Mapping[str, int] = field(default_factory=dict[str, int])
     """The number of replicas in each data centre."""
+    copysets: bool = False
+    """Whether the cluster places its replicas in few replica sets."""
     load: float | None = None
     """The mean utilisation of the nodes. It is None unless every data node with a known client address responded."""
     disk: float = 0.0
@@ -157,6 +159,7 @@ class ClusterMonitor:
             moving=len(cast("Sequence[object]", topology.get("moving", ()))),
             copies=max(map(len, owners)),
             dcs=Counter(members[node].dc for node in max(owners, key=len)),
+            copysets=topology.get("copysets") is True,
             load=sum(loads) / len(loads) if loads and None not in answers else None,
             disk=max((disk for _, disk in filter(None, answers)), default=0.0),
         )
