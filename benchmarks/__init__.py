@@ -1,5 +1,5 @@
 """Benchmarks.
 
 ``python -m benchmarks`` compares kvbus with other systems. ``python -m benchmarks.placement`` evaluates replica
-placement.
+placement. ``python -m benchmarks.scaling`` projects the capacity of larger clusters.
 """
