@@ -9,7 +9,6 @@ from hashlib import sha256
 
 from kvbus.config.schema import MemberEntry
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import gated_values
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
@@ -150,7 +149,7 @@ class NodeConfig:
             "keyspaces": {
                 name: {
                     "mode": space.mode,
-                    **gated_values(space),
+                    "placement": space.placement,
                     **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
                 }
                 for name, space in self.keyspaces.items()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from kvbus.core.commit_waiters import may_drop_range
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import key_range
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -48,6 +49,6 @@ class DroppedData:
 
     def _may_have_keys(self, start: bytes, end: bytes) -> bool:
         try:
-            return next(self._engine.scan(start, end), None) is not None
+            return next(iterate(self._engine, start, end), None) is not None
         except CorruptionError:
             return True

@@ -113,6 +113,11 @@ class Keyspace:
             return "R=N,W=1"
         return "R+W>N" if self.r + self.w > self.n else "R+W≤N"
 
+    @property
+    def layout(self) -> str:
+        """The mode, followed by the placement unless it is the default. A joining node must agree on both."""
+        return self.mode if self.placement == "keys" else f"{self.mode} {self.placement}"
+
     def with_copies(self, copies: int) -> Keyspace:
         """Return this keyspace with the replication factor ``copies``, and with ``r`` and ``w`` capped at it."""
         r, w = (min(size, copies) if isinstance(size, int) else size for size in (self.r, self.w))

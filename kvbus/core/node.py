@@ -24,6 +24,7 @@ from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.features import gated_values
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
 from kvbus.core.membership.readiness import Readiness
+from kvbus.core.ordered_scans import narrow
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
@@ -280,11 +281,21 @@ class Node:
             self._reject_requests(tick, out)
         if self._unsupported:
             self._reject_unsupported(tick, out)
+        if tick.scans:
+            self._narrow_scans(tick, out)
         if self._single_mode is not None:
             self._single_mode.step(tick, out)
             return
         for name, part in self._split(tick).items():
             self.modes[name].step(part, out)
+
+    def _narrow_scans(self, tick: Tick, out: Effects) -> None:
+        scans, tick.scans = tick.scans, []
+        for scan in scans:
+            try:
+                tick.scans.append(narrow(scan, self.keyspaces[scan.keyspace], self.topology.shift))
+            except BadRequest as error:
+                out.fail(scan.call, error)
 
     def _start_held_operations(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
         """Start the operations that waited for this step's replies. Repeat as long as new replies release more."""

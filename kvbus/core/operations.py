@@ -89,9 +89,13 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         reply="version",
         batch_of="put",
     ),
-    "scan": OperationSpec("range", "read", ("prefix", "limit", "cursor", "with_values"), (*_READ, "with_ttl")),
+    "scan": OperationSpec(
+        "range", "read", ("prefix", "limit", "cursor", "with_values", "start", "end", "reverse"), (*_READ, "with_ttl")
+    ),
     "update": OperationSpec("reserved", "write"),
-    "watch": OperationSpec("node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys")),
+    "watch": OperationSpec(
+        "node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys", "placement")
+    ),
     # Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
     "ping": OperationSpec("node", "any"),

@@ -247,12 +247,23 @@ class RequestColumns:
         return part
 
 
+class KeyRange(NamedTuple):
+    """The engine keys from ``low``, inclusive, to ``high``, exclusive."""
+
+    low: bytes
+    high: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class ScanRequest:
     """A ``scan`` of one keyspace for at most ``limit`` keys that start with ``prefix`` and follow ``cursor``.
 
     ``partitions`` lists the partitions to scan in ascending order, and None means all. The fields in ``beside`` are
     added to the reply.
+
+    The node sets ``range`` if all keys are in one partition. It combines ``prefix``, ``start``, ``end`` and ``cursor``,
+    so a mode reads only that range, backwards if ``reverse`` is set. The reply's cursor is the partition as a
+    big-endian u16, followed by the user key of the next page's ``low``, or of its ``high`` if ``reverse`` is set.
     """
 
     call: Call
@@ -265,6 +276,10 @@ class ScanRequest:
     with_ttl: bool = False
     partitions: Sequence[int] | None = None
     beside: Mapping[str, object] = field(default_factory=dict[str, object])
+    start: bytes | None = None
+    end: bytes | None = None
+    reverse: bool = False
+    range: KeyRange | None = None
 
     def next_partition(self, first: int) -> int:
         """Return the next partition to scan, starting at ``first``, or a number above all partitions if none

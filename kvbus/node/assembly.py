@@ -9,6 +9,7 @@ from random import Random
 
 from kvbus import __version__
 from kvbus.config.loader import NodeConfig
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.jobs import Job
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
@@ -90,7 +91,7 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
     """Return whether the engine holds a readable key of ``keyspace``."""
     for head in map(keyspace.engine_head, range(partitions)):
         try:
-            if next(engine.scan(head, head + AFTER_ALL), None) is not None:
+            if next(iterate(engine, head, head + AFTER_ALL), None) is not None:
                 return True
         except CorruptionError as error:
             # A table spans many keyspaces, so a corrupt table does not show that this keyspace has keys.

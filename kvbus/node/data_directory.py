@@ -133,9 +133,15 @@ class DataDirectory:
             self._log("peers_not_remembered", {"reason": str(error)})
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
-        """Record the keyspaces' modes in the data directory. See :meth:`IdentityFile.record_modes`."""
+        """Record the keyspaces' modes and placements in the data directory. See :meth:`IdentityFile.record_modes`."""
         first = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
         self.identity = self._identity_file.record_modes(self.identity, first, has_keys)
+        # The topology document overrides the configuration file, so an edit cannot affect the keyspaces in it.
+        agreed = {keyspace.name for keyspace in self.topology.state.keyspaces}
+        placements = {
+            name: each.placement for name, each in self.config.keyspaces.items() if name in first and name not in agreed
+        }
+        self.identity = self._identity_file.record_placements(self.identity, placements, has_keys)
 
     def save_lease(self, assembly: Assembly) -> None:
         """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""

@@ -87,6 +87,8 @@ class NodeIdentity:
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
     """The consistency mode of each keyspace whose mode is not ``ap``."""
+    placements: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The placement of each keyspace in the configuration file whose placement is not ``keys``."""
     has_topology: bool = False
     """Whether ``topology.json`` defines the members. Versions that predate that file must not open the directory."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -212,6 +214,29 @@ class IdentityFile:
             self.save(replace(identity, hold_floor=None))
         return identity
 
+    def record_placements(
+        self, identity: NodeIdentity, placements: Mapping[str, str], has_keys: Callable[[str], bool]
+    ) -> NodeIdentity:
+        """Record the keyspaces' ``placements``. ``has_keys`` returns whether a keyspace has data on this node.
+
+        Raises:
+            ConfigError: The placement of a keyspace with data has changed.
+        """
+        for name, placement in placements.items():
+            had = identity.placements.get(name, "keys")
+            if placement != had and has_keys(name):
+                raise ConfigError(
+                    f"keyspace {name} has data of placement {had} here, and the configuration says {placement}; "
+                    f"restore placement = {had!r}, and copy the data with kvbus dump and load into a new keyspace"
+                )
+        kept = {
+            name: placement for name, placement in {**identity.placements, **placements}.items() if placement != "keys"
+        }
+        if kept != identity.placements:
+            identity = replace(identity, placements=kept)
+            self.save(replace(identity, hold_floor=None))
+        return identity
+
     def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
         """Return the identity as it was before the directory's first start."""
         return NodeIdentity(
@@ -253,6 +278,7 @@ class IdentityFile:
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
+            **({"placements": dict(identity.placements)} if identity.placements else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
         self._disk.replace(_PATH, json.dumps({**fields, "check": _checksum(fields)}, indent=2).encode())
@@ -288,6 +314,7 @@ class IdentityFile:
                 former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
+                placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
                 file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

@@ -336,6 +336,22 @@ class Engine(Protocol):
         ...
 
 
+class IteratingEngine(Protocol):
+    """An optional extension of :class:`Engine` for short range reads. Without it, the node uses ``scan``."""
+
+    def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the ``(key, record)`` pairs of a key range, at a cost in proportion to the pairs that are consumed.
+
+        The iterator is not a point-in-time view. The caller must not use it after the next write or commit.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound, which is greater than ``start``.
+            reverse: Whether to yield the pairs in descending key order.
+        """
+        ...
+
+
 class OpenEngine(Protocol):
     """The function that an engine's package exports to open the engine."""
 

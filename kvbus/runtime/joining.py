@@ -44,7 +44,7 @@ def join_cluster(
         "name": me.name, "client": me.client, "peer": me.peer, "gossip": me.gossip,
         "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
         "cluster": config.cluster, "leader_dc": config.leader_dc,
-        "keyspaces": {name: each.mode for name, each in config.keyspaces.items()},
+        "keyspaces": {name: each.layout for name, each in config.keyspaces.items()},
         "features": [*FEATURES, *mode_features(installed_modes())],
     }  # fmt: skip
     told = dict[str, float]()

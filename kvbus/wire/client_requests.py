@@ -271,7 +271,13 @@ class Intake:
             raise BadRequest("with_ttl requires with_values in a scan; set both")
         call = Call(origin, request_id, "scan", "scan", 1, False)
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
-        self._scans.append(ScanRequest(call, name, options, prefix, limit, cursor, with_values, with_ttl))
+        start, end = (request_fields.bound(fields, bound, self._limits) for bound in ("start", "end"))
+        reverse = request_fields.flag(fields, "reverse")
+        self._scans.append(
+            ScanRequest(
+                call, name, options, prefix, limit, cursor, with_values, with_ttl, start=start, end=end, reverse=reverse
+            )
+        )
 
     def _node_request(
         self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]

@@ -183,6 +183,18 @@ def contexts(found: object, count: int) -> list[bytes | None]:
     return [context(item) for item in items]
 
 
+def bound(fields: Mapping[str, object], name: str, limits: Limits) -> bytes | None:
+    """Return an optional bound of a key range. It may be one byte longer than a key, to name that key's successor."""
+    value = fields.get(name)
+    if value is None:
+        return None
+    if type(value) is not bytes:
+        raise BadRequest(f"{name} must be bytes")
+    if len(value) > limits.key_bytes + 1:
+        raise TooLarge(f"{name} may have {limits.key_bytes + 1} bytes, one more than a key")
+    return value
+
+
 def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | None:
     """Return an optional integer from ``low`` to ``high``."""
     value = fields.get(name)

@@ -24,6 +24,7 @@ _PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) for op in
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
+    | {"start", "end", "reverse"}
 )
 
 

@@ -21,7 +21,7 @@ from kvbus_storage.log.recovery import LogTail, read_base, recover_log
 from kvbus_storage.log.rewrite import rewrite_log
 from kvbus_storage.logged_engine import LoggedEngine
 from kvbus_storage.lsm.levels import FilterStats, Levels
-from kvbus_storage.lsm.view import View
+from kvbus_storage.lsm.view import View, iterate_all
 from kvbus_storage.memtable import Memtable, Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
@@ -144,6 +144,12 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         if not self._log.running:
             self._log.raise_not_running()
         return self._table.scan(start, end)
+
+    def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
+        if not self._log.running:
+            self._log.raise_not_running()
+        return iterate_all([self._table], Levels(), start, end, reverse=reverse)
 
     def snapshot(self) -> View:
         """Return a point-in-time snapshot. This copies the whole memtable."""

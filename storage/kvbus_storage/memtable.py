@@ -148,10 +148,13 @@ class Memtable:
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
         """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
+        # Keep an existing index up to date, because rebuilding it would sort all keys again.
+        if self._sorted:
+            self.index_new_keys()
         previous = {key: self._records.pop(key) for key in dict.fromkeys(keys) if key in self._records}
         self._data_bytes -= sum(map(len, previous)) + sum(map(len, previous.values()))
         if self._sorted:
-            self._sorted = SortedKeys()
+            self._sorted.remove(previous)
         return Undo(self, list(previous), list(previous.values()))
 
     def put_tombstones(self, keys: Sequence[bytes]) -> Undo:
@@ -241,6 +244,15 @@ class Memtable:
         self.index_new_keys()
         keys = self._sorted.between(start, end)
         return keys, list(map(self._records.__getitem__, keys))
+
+    def chunks(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the result of :meth:`range` in short parts, the last part first if ``reverse``.
+
+        The memtable must not change during the iteration.
+        """
+        self.index_new_keys()
+        for keys in self._sorted.chunks(start, end, reverse=reverse):
+            yield keys, list(map(self._records.__getitem__, keys))
 
     def has_tombstone_in(self, first: bytes, last: bytes) -> bool:
         """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""

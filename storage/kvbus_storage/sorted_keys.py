@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import filterfalse, groupby
 
 _PREFIX_BYTES = 6
 """The length of the prefix by which keys are grouped. It identifies the keyspace and partition that a scan reads."""
 _FOLD_RATIO = 8
+_FIRST_CHUNK_KEYS, _MAX_CHUNK_KEYS = 16, 1024
+_SPARSE_RATIO = 64
+"""Keys are inserted or removed one by one if the list has this many other keys for each of them."""
 
 
 class _Run:
@@ -25,8 +29,12 @@ class _Run:
         self.recent, self.settled = recent, settled
 
     def add(self, keys: list[bytes]) -> None:
-        self.recent += keys
-        self.recent.sort()
+        if len(keys) * _SPARSE_RATIO < len(self.recent):
+            for key in keys:
+                insort(self.recent, key)
+        else:
+            self.recent += keys
+            self.recent.sort()
         if len(self.recent) * _FOLD_RATIO > len(self.settled):
             self.settled += self.recent
             self.settled.sort()
@@ -38,6 +46,19 @@ class _Run:
             keys += recent
             keys.sort()
         return keys
+
+    def chunks(self, start: bytes, end: bytes, reverse: bool) -> Iterator[list[bytes]]:
+        count = _FIRST_CHUNK_KEYS
+        while True:
+            keys = _edge(self.settled, start, end, count, reverse)
+            if recent := _edge(self.recent, start, end, count, reverse):
+                keys = _edge(sorted(keys + recent), start, end, count, reverse)
+            if keys:
+                yield keys
+            if len(keys) < count:
+                return
+            start, end = (start, keys[0]) if reverse else (keys[-1] + b"\0", end)
+            count = min(2 * count, _MAX_CHUNK_KEYS)
 
 
 class SortedKeys:
@@ -63,23 +84,38 @@ class SortedKeys:
 
     def between(self, start: bytes, end: bytes) -> list[bytes]:
         """Return the keys with ``start <= key < end`` in order."""
-        first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]
-        if first == last:
-            return self._between_in_group(first, start, end)
         found: list[bytes] = []
-        for head in sorted(head for head in {**self._runs, **self._new} if first <= head <= last):
-            found += self._between_in_group(head, start, end)
+        for head in self._heads(start, end):
+            if run := self._run(head):
+                found += run.between(start, end)
         return found
 
-    def _between_in_group(self, head: bytes, start: bytes, end: bytes) -> list[bytes]:
-        run, new = self._runs.get(head), self._new.pop(head, None)
-        if run is None:
-            if new is None:
-                return []
-            run = self._runs[head] = _Run([], [])
-        if new is not None:
-            run.add(new)
-        return run.between(start, end)
+    def chunks(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[list[bytes]]:
+        """Yield the keys with ``start <= key < end`` in short ascending lists, the last list first if ``reverse``."""
+        for head in self._heads(start, end)[:: -1 if reverse else 1]:
+            if run := self._run(head):
+                yield from run.chunks(start, end, reverse)
+
+    def remove(self, keys: Iterable[bytes]) -> None:
+        """Remove distinct keys, all of which must be in the set."""
+        for head, group in groupby(sorted(keys), key=lambda key: key[:_PREFIX_BYTES]):
+            run, removed = self._run(head), list(group)
+            assert run is not None, "the keys are in the set"
+            _remove(run.recent, removed)
+            _remove(run.settled, removed)
+            self._size -= len(removed)
+
+    def _heads(self, start: bytes, end: bytes) -> list[bytes]:
+        first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]
+        if first == last:
+            return [first]
+        return sorted(head for head in {**self._runs, **self._new} if first <= head <= last)
+
+    def _run(self, head: bytes) -> _Run | None:
+        """Return the keys that have the prefix ``head``, after sorting the new ones."""
+        if (new := self._new.pop(head, None)) is not None:
+            self._runs.setdefault(head, _Run([], [])).add(new)
+        return self._runs.get(head)
 
     def copy(self) -> SortedKeys:
         """Return a copy that preserves the sorting done so far."""
@@ -100,3 +136,21 @@ class SortedKeys:
 
 def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
     return keys[bisect_left(keys, start) : bisect_left(keys, end)]
+
+
+def _edge(keys: list[bytes], start: bytes, end: bytes, count: int, reverse: bool) -> list[bytes]:
+    """Return the first ``count`` keys of a range, or the last ones if ``reverse``."""
+    low, high = bisect_left(keys, start), bisect_left(keys, end)
+    return keys[max(low, high - count) : high] if reverse else keys[low : min(high, low + count)]
+
+
+def _remove(keys: list[bytes], removed: list[bytes]) -> None:
+    """Remove from ``keys`` those of the sorted list ``removed`` that it contains."""
+    low, high = bisect_left(keys, removed[0]), bisect_right(keys, removed[-1])
+    if high - low <= len(removed) * _SPARSE_RATIO:
+        keys[low:high] = filterfalse(set(removed).__contains__, keys[low:high])
+        return
+    for key in removed:
+        at = bisect_left(keys, key)
+        if keys[at : at + 1] == [key]:
+            del keys[at]

@@ -105,13 +105,13 @@ def test_returned_owner_receives_the_handoff_while_other_owners_are_down() -> No
 
 
 def test_fallback_records_are_not_rescanned_while_their_owners_stay_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    scans, scan = list[bytes](), LsmEngine.scan
+    scans, scan = list[bytes](), LsmEngine.iterate
 
-    def counted(self: LsmEngine, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def counted(self: LsmEngine, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         scans.append(start)
         return scan(self, start, end)
 
-    monkeypatch.setattr(LsmEngine, "scan", counted)
+    monkeypatch.setattr(LsmEngine, "iterate", counted)
     world = kvbus.sim.world.World(5)
     world.settle()
     owners = world.owners("default", KEY)

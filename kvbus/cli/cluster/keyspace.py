@@ -41,6 +41,13 @@ def add(
             "Cannot be changed later."
         ),
     ] = "ap",
+    placement: Annotated[
+        str,
+        typer.Option(
+            help="Which keys share a partition, and therefore an order: keys (each key is placed on its own), "
+            "tags (keys with the same {tag}) or one (all keys). Cannot be changed later."
+        ),
+    ] = "keys",
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -56,6 +63,8 @@ def add(
     # Older nodes accept only lower case.
     mode = match_mode(mode, BUILT_IN)
     given = {"mode": mode, "r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
+    if placement != "keys":  # Older nodes reject the field.
+        given["placement"] = placement
     _request_change(name, given, folder, connect, output, is_new=True)
 
 

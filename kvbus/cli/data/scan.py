@@ -32,8 +32,6 @@ from kvbus.cli.output import (
 )
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
-_PAGE_KEYS = 1000
-
 
 def scan(
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="List only keys with this prefix.")] = "",
@@ -41,6 +39,9 @@ def scan(
     connect: ConnectOption = None,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     values: Annotated[bool, typer.Option("--values", help="Also show the values.")] = False,
+    start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher keys.")] = None,
+    end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this key.")] = None,
+    reverse: Annotated[bool, typer.Option("--reverse", help="List the keys in descending order.")] = False,
     limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of keys to list.")] = None,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
@@ -51,21 +52,30 @@ def scan(
 ) -> None:
     """List the keys of a keyspace.
 
-    Keys are listed one partition at a time and are sorted only within each partition.
+    Keys are listed one partition at a time and are sorted only within each partition. --start, --end and
+    --reverse need a single partition: a keyspace with placement one, or with placement tags and a {tag} in PREFIX.
     """
     keys: list[bytes] = []
     found: list[list[bytes]] = []
     with report_errors(output), connected(folder, connect, ks) as link:
         wanted = prefix.encode(errors="surrogateescape")
-        page = min(limit, _PAGE_KEYS) if limit is not None else None
+        low, high = (None if bound is None else bound.encode(errors="surrogateescape") for bound in (start, end))
         entries = link.client.scan(
-            wanted, with_values=values, page_keys=page, r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms
+            wanted,
+            with_values=values,
+            start=low,
+            end=high,
+            reverse=reverse,
+            limit=limit,
+            r=r,
+            pr=pr,
+            cl=cl,
+            stale=stale,
+            deadline_ms=deadline_ms,
         )
         for entry in entries:
             keys.append(entry.key)
             found.append(entry.values)
-            if len(keys) == limit:
-                break
     if output is Output.JSON:
         listing: dict[str, object] = {"keys": [bytes_for_json(key) for key in keys]}
         if values:
@@ -73,7 +83,7 @@ def scan(
         listing["degraded"] = entries.degraded
         print_json(listing)
         return
-    if wanted and not keys and not entries.degraded:
+    if wanted and not keys and not entries.degraded and start is None and end is None:
         print_stderr(no_match_message(wanted, ks, "use --ks to select a keyspace"))
         return
     if values:

@@ -141,6 +141,9 @@ def _draw_keyspaces(found: Survey) -> None:
     table(["keyspace", "mode", "r", "w", *_GUARANTEE_COLUMNS], rows, wrapped=_GUARANTEE_COLUMNS)
     if newest := [name for name, keyspace in keyspaces.items() if keyspace.get("conflicts") == "newest"]:
         print_styled(f"\nlast write wins for concurrent writes to {names(newest)}")
+    for placement, effect in (("tags", "keys with the same {tag}"), ("one", "all keys")):
+        if placed := [name for name, keyspace in keyspaces.items() if keyspace.get("placement") == placement]:
+            print_styled(f"\n{effect} share a partition in {names(placed)} (placement {placement})")
 
 
 def _awaited(account: NodeReport) -> list[str]:

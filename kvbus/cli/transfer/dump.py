@@ -215,7 +215,8 @@ def _progress(link: Connection) -> Generator[Callable[[str, bytes], None]]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-    from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
+    from kvbus.core.placement.ring import partition_shift
+    from kvbus.core.placement.tags import key_partition
 
     partitions = cast("int", link.topology["partitions"])
     shift = partition_shift(partitions)
@@ -223,5 +224,7 @@ def _progress(link: Connection) -> Generator[Callable[[str, bytes], None]]:
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("dumping", total=partitions)
         yield lambda keyspace, key: bar.update(
-            task, description=f"dumping {keyspace}", completed=partition_of(key_hash(keyspace, key), shift)
+            task,
+            description=f"dumping {keyspace}",
+            completed=key_partition(keyspace, str(link.keyspaces[keyspace].get("placement", "keys")), key, shift),
         )

@@ -35,7 +35,9 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 
 def _settings(reported: Mapping[str, object]) -> Settings:
     accepted = default_capabilities(str(reported["mode"])).settings
-    return cast("Settings", {name: reported[name] for name in ("mode", "n", *accepted) if name in reported})
+    return cast(
+        "Settings", {name: reported[name] for name in ("mode", "placement", "n", *accepted) if name in reported}
+    )
 
 
 class Dumps:
@@ -75,13 +77,22 @@ class Dumps:
         copies = settings.get("n")
         usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(copies if isinstance(copies, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
-        options = [f"--{name} {shell_word(str(settings[name]))}" for name in ("mode", *changed) if name in settings]
+        options = [
+            f"--{name} {shell_word(str(settings[name]))}"
+            for name in ("mode", "placement", *changed)
+            if name in settings
+        ]
         return f"add it ({' '.join([command, *options])})"
 
     def notices(self, cluster: Keyspaces, default: str, records_read: int) -> Iterator[str]:
         """Yield a message for each property of the dumped data that the load did not keep."""
         for named, source in self._sources.items():
             name, mode = named or default, source.get("mode")
+            if name in cluster and source.get("placement") not in (None, cluster[name].get("placement")):
+                yield (
+                    f"keys from a keyspace of placement {source['placement']} are now in {name}, which has placement "
+                    f"{cluster[name].get('placement', 'keys')}"
+                )
             if name not in cluster:
                 yield f"the dump also has the keyspace {name}, which this cluster lacks; {self.advice(name)}"
             elif mode != cluster[name]["mode"]:

@@ -10,6 +10,8 @@ from kvbus.client.api.requests import OperationFactory, Request
 from kvbus.client.replies import ExpiringEntry, Fields, ScanEntry
 from kvbus.errors import Internal
 
+_PAGE_KEYS = 1000
+
 
 class Scan:
     """The state of a prefix scan. Partitions are scanned one after another, each in key order.
@@ -30,6 +32,11 @@ class Scan:
         page_keys: int | None,
         asked: Mapping[str, object],
         with_ttl: bool = False,
+        *,
+        start: object = None,
+        end: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
     ) -> None:
         self._terms = resolve_params(own, asked, READ_OPTIONS, "scan") if asked else own
         fixed: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
@@ -37,8 +44,14 @@ class Scan:
             fixed["with_values"] = True
         if with_ttl:
             fixed["with_ttl"] = True
-        if page_keys is not None:
-            fixed["limit"] = page_keys
+        for name, bound in (("start", start), ("end", end)):
+            if bound is not None:
+                fixed[name] = to_bytes(bound, name)
+        if reverse:
+            fixed["reverse"] = True
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise ValueError(f"limit must be an integer above 0, not {limit!r}")
+        self._page_keys, self._keys_left = page_keys, limit
         self._fixed: Options = tuple(fixed.items())
         self._cursor: bytes | None = None
         self.finished = self.degraded = False
@@ -47,7 +60,11 @@ class Scan:
     def next_page(self, make: OperationFactory[Request]) -> Request:
         """Return the request for the next page."""
         cursor: Options = () if self._cursor is None else (("cursor", self._cursor),)
-        return make("scan", self._terms.with_fields((*self._fixed, *cursor)), None, None, None)
+        count = self._page_keys
+        if self._keys_left is not None:
+            count = min(self._keys_left, _PAGE_KEYS if count is None else count)
+        limit: Options = () if count is None else (("limit", count),)
+        return make("scan", self._terms.with_fields((*self._fixed, *limit, *cursor)), None, None, None)
 
     def on_page(self, reply: Fields) -> list[ScanEntry]:
         """Return the entries of a page and save its cursor.
@@ -64,6 +81,9 @@ class Scan:
         degraded = reply.get("degraded") is True
         self.degraded = self.degraded or degraded
         found = cast("list[bytes]", keys)
+        if self._keys_left is not None:
+            self._keys_left -= len(found)
+            self.finished = self.finished or self._keys_left <= 0
         if type(values) is not list:
             return [ScanEntry(key, [], degraded) for key in found]
         columns = cast("list[list[bytes]]", values)

@@ -25,7 +25,8 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory
 from kvbus.client.replies import Fields, GetReply, Outcome
-from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
+from kvbus.core.placement.ring import partition_shift
+from kvbus.core.placement.tags import key_partition
 from kvbus.errors import ClientError, Internal
 
 LAG_SECONDS = 0.5
@@ -162,6 +163,7 @@ class Source(NamedTuple):
     address: str
     member: MemberId
     partitions: tuple[int, ...]
+    placement: str = "keys"
 
 
 def choose_sources(
@@ -189,6 +191,7 @@ def choose_sources(
         for node in led or steady:
             copies.setdefault(node, set()).add(partition)
     found: list[Source] = []
+    placement = cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
     while left and copies:
         worth = {
             node: (
@@ -205,7 +208,7 @@ def choose_sources(
         if partitions and address:
             left -= partitions
             member = MemberId("", str(nodes[best]["name"]), str(nodes[best].get("node_id") or ""))
-            found.append(Source(str(address), member, tuple(sorted(partitions))))
+            found.append(Source(str(address), member, tuple(sorted(partitions)), placement))
     return found
 
 
@@ -243,10 +246,10 @@ class WatchState:
         # The contexts of the most recently deleted keys.
         self._gone: dict[bytes, bytes] = {}
 
-    def keys_in(self, partitions: Sequence[int]) -> set[bytes]:
+    def keys_in(self, partitions: Sequence[int], placement: str = "keys") -> set[bytes]:
         """Return the keys in ``partitions`` that exist according to the recorded state."""
         wanted, keyspace = set(partitions), self.terms.keyspace
-        return {key for key in self._tokens if partition_of(key_hash(keyspace, key), self._shift) in wanted}
+        return {key for key in self._tokens if key_partition(keyspace, placement, key, self._shift) in wanted}
 
     def record(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
         """Record the state of a key, and queue a change if the state is new and ``tells`` is true.
@@ -350,7 +353,7 @@ class NodeWatch:
         """Read all keys on the node and all recorded keys that it lacks, and return the position to resume from."""
         position: object = None
         cursor: bytes | None = b""
-        unseen = self._state.keys_in(self._source.partitions)
+        unseen = self._state.keys_in(self._source.partitions, self._source.placement)
         while cursor is not None:
             reply = yield from self._request("cursor", cursor)
             position = position or reply.get("position")
@@ -367,6 +370,8 @@ class NodeWatch:
         told, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
         asked = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else told.terms.deadline_ms}
         given = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
+        if self._source.placement != "keys":
+            given += (("placement", self._source.placement),)
         (outcome,) = yield [requests.node_request(self._make, told.terms, "watch", given, asked)]
         if isinstance(outcome, ClientError):
             raise outcome

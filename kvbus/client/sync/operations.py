@@ -276,6 +276,10 @@ class BlockingOperations(ABC):
         self,
         prefix: Text = b"",
         *,
+        start: Text | None = None,
+        end: Text | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
         with_values: bool = False,
         with_ttl: bool = False,
         page_keys: int | None = None,
@@ -283,8 +287,15 @@ class BlockingOperations(ABC):
     ) -> Entries:
         """Iterate over the keys that start with ``prefix``, one partition after another.
 
+        The keys are sorted if they share a partition: the keyspace has the placement ``one``, or it has ``tags`` and
+        the prefix contains a complete ``{tag}``. Only such a scan accepts ``start``, ``end`` and ``reverse``.
+
         Args:
             prefix: The key prefix. The default matches all keys.
+            start: The lowest key to return, including its prefix.
+            end: The exclusive upper bound of the keys, including its prefix.
+            reverse: Whether to return the keys in descending order. ``start`` remains the lower bound.
+            limit: The maximum number of keys to return.
             with_values: Whether to return the values as well as the keys.
             with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
             page_keys: The number of keys to fetch per request, at most 1000.
@@ -301,7 +312,18 @@ class BlockingOperations(ABC):
             for key, values, degraded in client.scan(b"user:", with_values=True):
                 ...
         """
-        scan = Scan(self._terms, prefix, with_values, page_keys, options, with_ttl)
+        scan = Scan(
+            self._terms,
+            prefix,
+            with_values,
+            page_keys,
+            options,
+            with_ttl,
+            start=start,
+            end=end,
+            reverse=reverse,
+            limit=limit,
+        )
         return Entries(scan, self._pages(scan))
 
     def pipeline(self, *, raise_on_error: bool | None = None) -> Pipeline:

@@ -68,7 +68,7 @@ class ChangeRequests:
     ) -> None:
         self._installed, self._frame_conflict = installed, frame_conflict
         self._cluster, self._leader_dc = cluster, leader_dc
-        self._modes = {name: keyspace.mode for name, keyspace in configured.items()}
+        self._configured = dict(configured)
         self._keyspaces = keyspaces
         self._links = links
         self._gate = gate
@@ -141,8 +141,9 @@ class ChangeRequests:
         if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
             fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "omit leader_dc"
             raise BadRequest(f"the node's leader_dc differs from that of the members; {fix}")
-        if fields.get("keyspaces", self._modes) != self._modes:
-            sections = ", ".join(f'[keyspaces.{name}] mode = "{mode}"' for name, mode in self._modes.items())
+        layouts = {name: keyspace.layout for name, keyspace in self._configured.items()}
+        if fields.get("keyspaces", layouts) != layouts:
+            sections = ", ".join(map(_section, self._configured.values()))
             raise BadRequest(f"the members are configured with different keyspaces; use exactly these: {sections}")
 
     def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
@@ -332,6 +333,11 @@ def _weight(fields: Mapping[str, object]) -> float:
     if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MAX_WEIGHT:
         raise BadRequest("weight must be a positive number")
     return float(found)
+
+
+def _section(keyspace: Keyspace) -> str:
+    placement = "" if keyspace.placement == "keys" else f' placement = "{keyspace.placement}"'
+    return f'[keyspaces.{keyspace.name}] mode = "{keyspace.mode}"{placement}'
 
 
 def _features(fields: Mapping[str, object]) -> list[object]:

@@ -97,6 +97,7 @@ class Watches:
             raise UnknownKeyspace(f"no such keyspace; there are: {', '.join(self._keyspaces)}")
         if WATCH not in self._operations[keyspace.mode]:
             raise Unsupported(f"keyspaces of mode {keyspace.mode} cannot be watched")
+        _check_placement(keyspace, fields.get("placement"))
         if lacks_data:
             raise NoQuorum("this node's replicas are incomplete and are being rebuilt; try another node")
         partitions = self._partitions(keyspace, fields.get("partitions"))
@@ -240,3 +241,14 @@ class Watches:
             raise BadRequest("position must be the bytes of an earlier reply")
         is_own = position[:8] == self._position(0)[:8]
         return int.from_bytes(position[8:], "big") if is_own else -1
+
+
+def _check_placement(keyspace: Keyspace, stated: object) -> None:
+    """Reject a client that would assign the keys to other partitions, because it could miss deletes."""
+    if stated is None and keyspace.placement != "keys":
+        raise Unsupported(
+            f"keyspace {keyspace.name} has placement {keyspace.placement}, which a watch must state in the field "
+            "placement; upgrade the client"
+        )
+    if stated not in (None, keyspace.placement):
+        raise StaleEpoch(f"keyspace {keyspace.name} has placement {keyspace.placement}; refresh the topology")

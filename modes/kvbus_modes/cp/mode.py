@@ -37,6 +37,7 @@ from kvbus_modes.cp.requests.leader_reads import read_local
 from kvbus_modes.cp.requests.local_reads import LocalReads, ReadIndex
 from kvbus_modes.cp.requests.pending import Reply, Request
 from kvbus_modes.cp.requests.put_batching import PutBatcher
+from kvbus_modes.cp.requests.ranges import OrderedScans
 from kvbus_modes.cp.requests.scans import Scans
 
 _TOKEN = "rev"
@@ -72,6 +73,7 @@ class CpMode(Mode):
             self._read_confirmed,
             self._complete_scan,
         )
+        self._ranges = OrderedScans(topology.raft_group_of, self._send_to_leader, self._read_stale, self._complete_scan)
         self._put_batcher = PutBatcher()
         self._output = Output()
         self._exporter = CpExporter(context, self._replicas, self._requests, self._output)
@@ -407,6 +409,9 @@ class CpMode(Mode):
         if self._calls.pending > self._context.limits.pending_ops:
             self._context.metrics.shed_total += 1
             self._complete_scan(scan, _overloaded(), now, now, out)
+            return
+        if scan.range is not None:
+            self._ranges.start(scan, scan.range, now, out)
             return
         try:
             self._scans.start(scan, self._keyspaces[scan.keyspace], now, out)

@@ -32,7 +32,7 @@ from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.range_deletions import RangeTombstone
 from kvbus_storage.lsm.row_cache import RowCache
-from kvbus_storage.lsm.view import View, scan_all
+from kvbus_storage.lsm.view import View, iterate_all, scan_all
 from kvbus_storage.memtable import Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
@@ -255,6 +255,12 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if not memtables.frozen and not self._catalog.levels.runs:
             return memtables.active.scan(start, end)
         return scan_all(memtables.newest_first(), self._catalog.levels, start, end)
+
+    def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
+        if not self._log.running:
+            self._log.raise_not_running()
+        return iterate_all(self._memtables.newest_first(), self._catalog.levels, start, end, reverse=reverse)
 
     def snapshot(self) -> View:
         """Return a point-in-time snapshot. This copies the active memtable."""

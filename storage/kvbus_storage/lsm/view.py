@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 
 from kvbus.core.types import Lsn
 from kvbus_storage.lsm.levels import FilterStats, Levels
@@ -43,6 +45,30 @@ def scan_all(memtables: Sequence[Memtable], levels: Levels, start: bytes, end: b
     """Yield a merged, point-in-time scan of a key range over ``memtables`` (newest first) and ``levels``."""
     ranges = [table.range(start, end) for table in memtables]
     return _pairs([*(iter([found]) for found in ranges if found[0]), *levels.scan(start, end)])
+
+
+def iterate_all(
+    memtables: Sequence[Memtable], levels: Levels, start: bytes, end: bytes, *, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield a key range as :func:`scan_all` does, but without copying it. The memtables must not change meanwhile."""
+    runs = [table.chunks(start, end, reverse=reverse) for table in memtables]
+    if reverse:
+        return _pairs_backwards([*runs, *(run.scan_backwards(start, end) for run in levels.runs)])
+    return _pairs([*runs, *levels.scan(start, end)])
+
+
+def _pairs_backwards(runs: list[Iterator[Chunk]]) -> Iterator[tuple[bytes, bytes]]:
+    last: bytes | None = None
+    # For equal keys, the merge yields the entry of the newest run first.
+    for key, record in heapq.merge(*map(_descending, runs), key=itemgetter(0), reverse=True):
+        if key != last and record is not REMOVED:
+            yield key, record
+        last = key
+
+
+def _descending(chunks: Iterator[Chunk]) -> Iterator[tuple[bytes, bytes]]:
+    for keys, records in chunks:
+        yield from zip(reversed(keys), reversed(records), strict=True)
 
 
 def _pairs(runs: list[Iterator[Chunk]]) -> Iterator[tuple[bytes, bytes]]:

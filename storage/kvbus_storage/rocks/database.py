@@ -88,6 +88,22 @@ class Database:
             reading.set_iterate_upper_bound(end)
             return DatabaseView(self._data.iter(reading), self.folder).rows(start, end)
 
+    def rows_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield ``(key, record)`` with ``start <= key < end`` in descending key order."""
+        with translating(self.folder):
+            # The binding's set_iterate_lower_bound acts as an upper bound, so the loop checks the bounds itself.
+            place = self._data.iter()
+        place.seek_for_prev(end)
+        while place.valid():
+            key = cast("bytes", place.key())
+            if key < start:
+                return
+            if key < end:
+                yield key, cast("bytes", place.value())
+            place.prev()
+        with translating(self.folder):
+            place.status()
+
     def view(self) -> DatabaseView:
         """Return a point-in-time view of the data."""
         with translating(self.folder):

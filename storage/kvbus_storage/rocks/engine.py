@@ -105,6 +105,13 @@ class RocksEngine(LoggedEngine[RocksJournal]):
             self._log.raise_not_running()
         return _overlay(self._log.changes, self._database.rows(start, end), start, end)
 
+    def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
+        if not self._log.running:
+            self._log.raise_not_running()
+        rows = self._database.rows_backwards(start, end) if reverse else self._database.rows(start, end)
+        return _overlay(self._log.changes, rows, start, end, reverse=reverse)
+
     def snapshot(self) -> RocksSnapshot:
         """Return a point-in-time snapshot. This copies the uncommitted changes."""
         if not self._log.running:
@@ -222,19 +229,19 @@ class RocksSnapshot:
 
 
 def _overlay(
-    changes: Changes, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+    changes: Changes, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes, *, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
     """Overlay the current ``changes`` in the key range on ``rows``, which must cover the same range."""
-    changed = sorted(pair for pair in changes.items() if start <= pair[0] < end)
-    return _merged(changed, rows) if changed else rows
+    changed = sorted((pair for pair in changes.items() if start <= pair[0] < end), reverse=reverse)
+    return _merged(changed, rows, reverse) if changed else rows
 
 
 def _merged(
-    changed: Iterable[tuple[bytes, bytes | None]], rows: Iterator[tuple[bytes, bytes]]
+    changed: Iterable[tuple[bytes, bytes | None]], rows: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     last: bytes | None = None
     # For equal keys, the merge yields the change before the stored row.
-    for key, record in merge(changed, rows, key=itemgetter(0)):
+    for key, record in merge(changed, rows, key=itemgetter(0), reverse=reverse):
         if key != last and record is not None:
             yield key, record
         last = key

@@ -168,6 +168,19 @@ class Table:
             if high < len(keys):
                 return
 
+    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the entries with ``start <= key < end`` in ascending chunks, the last chunk first.
+
+        Raises:
+            CorruptionError: A block is corrupt.
+        """
+        first = self.block_of(start)
+        for block in range(min(self.block_of(end), self.blocks - 1), first - 1, -1):
+            keys, records = self.entries(block)
+            low, high = bisect_left(keys, start), bisect_left(keys, end)
+            if low < high:
+                yield keys[low:high], records[low:high]
+
     def close(self) -> None:
         self.file.close()
 
@@ -215,6 +228,10 @@ class DamagedTable(Table):
         raise copy(self._damage)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Raise the error that occurred when the table was opened."""
+        raise copy(self._damage)
+
+    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Raise the error that occurred when the table was opened."""
         raise copy(self._damage)
 

@@ -153,7 +153,8 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
         ("[clutser]\nname = 'x'", "FILE: [clutser]: unknown section clutser; did you mean cluster?"),
         (
             "[keyspaces.a]\nwrites = 1",
-            "FILE: [keyspaces.a] writes: unknown key writes; known here: mode, r, w, availability, conflicts",
+            "FILE: [keyspaces.a] writes: unknown key writes; known here: "
+            "mode, placement, r, w, availability, conflicts",
         ),
         (
             "[cluster]\ninitial_members = [{ name = 'n1', perr = 'x' }]",

@@ -29,13 +29,13 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
     engine.apply(keys, [b"record"] * len(keys))
     engine.commit()
     starts: list[bytes] = []
-    scan = engine.scan
+    scan = engine.iterate
 
-    def counted(_: object, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def counted(_: object, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         starts.append(start)
         return scan(start, end)
 
-    monkeypatch.setattr(type(engine), "scan", counted)
+    monkeypatch.setattr(type(engine), "iterate", counted)
     snapshots = Snapshots(engine, {}, [keyspace], topology)
     giving = TransferSource(
         NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)

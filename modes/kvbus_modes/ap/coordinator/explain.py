@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash, partition_of
+from kvbus.core.placement.tags import tag_of
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.batch import Batch
@@ -31,7 +32,7 @@ class Explainer:
     ) -> dict[str, object]:
         """Return the map for the batch's first key. TTLs are evaluated at ``wall_ms``."""
         topology, answers = self._topology, batch.answers
-        h1 = key_hash(keyspace.name, batch.columns.keys[0])
+        h1 = key_hash(keyspace.name, tag_of(keyspace.placement, batch.columns.keys[0]))
         partition = partition_of(h1, topology.shift)
         replicas: list[dict[str, object]] = []
         fallbacks = [node for node in batch.replicas.nodes if batch.replicas.fallbacks >> node & 1]

@@ -5,7 +5,8 @@ read in key order.
 
 A replica may truncate its response and return only the first keys of the range. Each truncated response ends at some
 key, and the lowest of these keys is the *frontier*. Results beyond the frontier may be incomplete, so a page takes only
-the keys up to the frontier and continues from there.
+the keys up to the frontier and continues from there. A reverse scan has a single partition and mirrors this: responses
+hold the last keys of the range, and the frontier is the highest of their first keys.
 
 Tombstones take time to read and produce no results, so the work is limited at three levels. Each response has a limit.
 Each step of the node (a *tick*) has a limit, and the remaining work waits for the next tick. A page that takes too long
@@ -30,7 +31,7 @@ from kvbus.errors import BadRequest, ClientError, CorruptionError, PeerProtocolE
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
-from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, scan_payload
+from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_payload
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
 from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
@@ -134,7 +135,7 @@ class ScanCoordinator:
         replicas = self._topology.groups[0]
         batch = ScanBatch(self._new_batch(), columns, replicas, resolve(replicas), now)
         batch.request, batch.keyspace, batch.resolve = request, keyspace, resolve
-        batch.start = self._resume(request, keyspace)
+        batch.start, batch.end = request.range or (self._resume(request, keyspace), b"")
         batch.found, batch.lives, batch.spare, batch.size, batch.stride = [], [], [], 0, 1
         self.open[batch.id] = batch
         self._alarm.wake_by(batch.deadline)
@@ -233,7 +234,8 @@ class ScanCoordinator:
         batch.begin_run(self._new_batch(), replicas, requirement)
         self.open[batch.id] = batch
         batch.last_partition = last
-        batch.end = batch.keyspace.engine_head(last) + AFTER_ALL
+        if batch.request.range is None:
+            batch.end = batch.keyspace.engine_head(last) + AFTER_ALL
         self._turn += 1
         batch.spare = self._links.candidates(replicas, self._turn, now)
         while batch.spare and not batch.requirement.met_by(batch.awaited | batch.answered):
@@ -245,7 +247,8 @@ class ScanCoordinator:
         request = batch.request
         limit = min((request.limit - len(batch.found) + 1) * batch.stride, ANSWER_WORK)
         if node != self._me:
-            head = pack_head(SCAN, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch)
+            flags = REVERSE if request.reverse else 0
+            head = pack_head(SCAN, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
             out.send_peer(node, head + scan_payload(batch.start, batch.end, request.prefix, limit))
             self._links.sent(node, now)
             return
@@ -254,7 +257,7 @@ class ScanCoordinator:
             batch.damage = MOVING
             return
         try:
-            found = collect(self._replica, batch.start, batch.end, request.prefix, limit)
+            found = collect(self._replica, batch.start, batch.end, request.prefix, limit, request.reverse)
         except CorruptionError as error:
             batch.mark_lost(node)
             batch.damage = self._replica.report_corruption(error, out)
@@ -313,23 +316,25 @@ class ScanCoordinator:
         batch.release(self._links)
         self._answers.mark(batch, batch.keyspace, now)
         answers = list(batch.answers.values())
-        frontiers = [answer.keys[-1] for answer in answers if not answer.exhausted]
-        frontier = min(frontiers) if frontiers else batch.end
+        reverse = batch.request.reverse
+        frontiers = [answer.keys[0 if reverse else -1] for answer in answers if not answer.exhausted]
+        low = max(frontiers, default=batch.start) if reverse else batch.start
+        high = min(frontiers) + b"\x00" if frontiers and not reverse else batch.end
         try:
-            records = _merged(answers, frontier)
+            records = _merged(answers, low, high)
         except ValueError as error:
             self._fail(batch, TooManySiblings(str(error)), now, out)
             return
         newest = batch.keyspace.conflicts == "newest"
-        for key in sorted(records):
+        for key in sorted(records, reverse=reverse):
             values, _ = read(records[key], wall_ms, newest)
             if values and not self._add(batch, key, values):
-                self._send_page(batch, batch.found[-1][0] + b"\x00", now, out)
+                self._send_page(batch, batch.found[-1][0] + (b"" if reverse else b"\x00"), now, out)
                 return
             if values and batch.request.with_ttl:
                 batch.lives.append(remaining_ttls(records[key], wall_ms, newest))
         if frontiers:
-            batch.start = frontier + b"\x00"
+            batch.start, batch.end = (batch.start, low) if reverse else (high, batch.end)
             batch.stride = min(batch.stride * 2, ANSWER_WORK)
         elif (following := batch.request.next_partition(batch.last_partition + 1)) >= self._topology.partitions:
             self._send_page(batch, None, now, out)
@@ -338,7 +343,7 @@ class ScanCoordinator:
             batch.start = batch.keyspace.engine_head(following)
             batch.stride = 1
         if batch.is_late(now):
-            self._send_page(batch, batch.start, now, out)
+            self._send_page(batch, batch.end if reverse else batch.start, now, out)
         else:
             self._enqueue(batch)
 
@@ -376,10 +381,10 @@ class ScanCoordinator:
         self._answers.fail(batch.columns, error, now - batch.started, out)
 
 
-def _merged(answers: Sequence[Range], frontier: bytes) -> dict[bytes, bytes]:
+def _merged(answers: Sequence[Range], low: bytes, high: bytes) -> dict[bytes, bytes]:
     records: dict[bytes, bytes] = {}
     for answer in answers:
         for key, record in zip(answer.keys, answer.records, strict=True):
-            if key <= frontier:
+            if low <= key < high:
                 records[key] = record if key not in records else merge(records[key], record)
     return records

@@ -190,7 +190,7 @@ class HintedHandoff:
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.forget(head)
             start = head
-            while pairs := list(islice(self._replica.scan(start, head + AFTER_ALL), _BATCH_KEYS)):
+            while pairs := list(islice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)):
                 if head not in self._owners:
                     # The partition has moved back to this node.
                     return
@@ -250,7 +250,7 @@ class HintedHandoff:
         holders = delivered | 1 << self._me | sum(1 << owner for owner in receivers)
         is_everywhere = all(holders >> owner & 1 for owner in owners)
         start, is_empty = head, True
-        while pairs := list(islice(self._replica.scan(start, head + AFTER_ALL), _BATCH_KEYS)):
+        while pairs := list(islice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)):
             is_empty = False
             records = [record for record in fitting_prefix([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]

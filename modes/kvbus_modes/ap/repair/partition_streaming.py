@@ -32,7 +32,7 @@ def is_nearly_empty(replica: Replica, head: bytes) -> bool:
     Raises:
         CorruptionError: Part of the replica is corrupt.
     """
-    return len(list(islice(replica.scan(head, head + AFTER_ALL), _FEW_KEYS))) < _FEW_KEYS
+    return len(list(islice(replica.iterate(head, head + AFTER_ALL), _FEW_KEYS))) < _FEW_KEYS
 
 
 def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, None]:

@@ -100,8 +100,9 @@ class PeerRequestHandler:
         """
         start, end, prefix, limit = frames.read_scan(frame)
         is_moving = self._replica.is_filling or self._ownership.refuses_any(partitions_of(start, end), head.epoch)
+        reverse = bool(head.flags & frames.REVERSE)
         try:
-            found = UNREADABLE_RANGE if is_moving else collect(self._replica, start, end, prefix, limit)
+            found = UNREADABLE_RANGE if is_moving else collect(self._replica, start, end, prefix, limit, reverse)
         except CorruptionError as error:
             self._replica.report_corruption(error, out)
             found = UNREADABLE_RANGE

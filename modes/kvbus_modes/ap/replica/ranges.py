@@ -53,24 +53,28 @@ def partitions_of(start: bytes, end: bytes) -> range:
     return range(partition_of_key(start), partition_of_key(end) + 1)
 
 
-def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int) -> Range:
-    """Read up to ``limit`` local records between two engine keys of a keyspace, within the limits of one response."""
+def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int, reverse: bool = False) -> Range:
+    """Read up to ``limit`` local records between two engine keys of a keyspace, within the limits of one response.
+
+    With ``reverse``, the records are taken from the end of the range. The result is in ascending order in either case.
+    """
     if replica.is_filling:
         return UNREADABLE_RANGE
     keys: list[bytes] = []
     records: list[bytes] = []
     size = work = 0
     space = start[:4]
-    for partition in partitions_of(start, end):
+    step = -1 if reverse else 1
+    for partition in partitions_of(start, end)[::step]:
         low = space + pack(">H", partition) + prefix
-        for key, record in replica.scan(max(start, low), min(end, low + AFTER_ALL)):
+        for key, record in replica.iterate(max(start, low), min(end, low + AFTER_ALL), reverse=reverse):
             keys.append(key)
             records.append(record)
             size += len(key) + len(record)
             work += work_of(record)
             if len(keys) >= limit or work >= ANSWER_WORK or size >= _ANSWER_BYTES:
-                return Range(keys, records, False, work)
-    return Range(keys, records, True, work)
+                return Range(keys[::step], records[::step], False, work)
+    return Range(keys[::step], records[::step], True, work)
 
 
 def work_of(record: bytes) -> int:

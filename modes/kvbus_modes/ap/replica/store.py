@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
@@ -58,6 +60,7 @@ class Replica:
         self.is_filling = is_filling
         self.multi_get = engine.multi_get
         self.scan = engine.scan
+        self.iterate = partial(iterate, engine)
         waiters = CommitWaiters(engine)
         self.take = waiters.take
         self.unsynced = waiters.unsynced
@@ -204,7 +207,7 @@ class Replica:
         """Return whether a large batch covers an empty key range of one partition, as is typical during a rebuild."""
         if len(keys) < _MANY_SORTED or keys[0][:ENGINE_HEAD_BYTES] != keys[-1][:ENGINE_HEAD_BYTES]:
             return False
-        return next(self.scan(min(keys), max(keys) + b"\0"), None) is None
+        return next(self.iterate(min(keys), max(keys) + b"\0"), None) is None
 
     def merge_in_intact(
         self, keys: list[bytes], records: list[bytes], out: Effects

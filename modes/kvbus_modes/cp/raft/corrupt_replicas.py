@@ -21,6 +21,7 @@ from math import inf
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
 from kvbus.core.commit_waiters import may_drop_range
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
@@ -125,7 +126,9 @@ class CorruptReplicas:
             return
         start = starts.pop()
         try:
-            records = list(islice(self._engine.scan(start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL), _SCANNED_RECORDS))
+            records = list(
+                islice(iterate(self._engine, start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL), _SCANNED_RECORDS)
+            )
         except CorruptionError as error:
             del self._scans[number]
             health.is_corrupt = True

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
@@ -63,7 +64,7 @@ class Expiry:
         try:
             # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and
             # must outlive the TTL of their counters.
-            records = list(islice(self._engine.scan(start, head + AFTER_KEYS), _RECORDS))
+            records = list(islice(iterate(self._engine, start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
             # The next leader will remove the expired records in this range.
             self._on_corrupt(group)

@@ -134,6 +134,7 @@ class Replicas:
         if tick.persisted is not None or tick.append_failed:
             self._outbox.waiters.take(tick, out)
             self.snapshots.committed(tick, out)
+            self.snapshots.resume_deferred(output, out)
         if tick.append_failed:
             if self._lost_votes_lsn is not None:
                 self._unrecorded_lost_votes, self._lost_votes_lsn = (

@@ -13,7 +13,9 @@ therefore keeps its state and only acknowledges the snapshot.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 from math import inf
 from struct import Struct
 from struct import error as struct_error
@@ -24,6 +26,7 @@ from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
 from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects, Tick
@@ -42,6 +45,10 @@ _BACKLOG_BYTES, _BACKLOG_PART_SCALE = 16 << 20, 8
 """When the log reaches ``_BACKLOG_BYTES``, writes are outpacing the snapshot, so parts grow by the scale factor."""
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
+_MAX_PURGED_KEYS = 10_000
+"""A partition with more keys is removed with a range deletion, which does not list them."""
+_MAX_DEFERRALS = 200
+"""The number of commits for which a snapshot's first part waits for such a range deletion to become possible."""
 
 
 class SnapshotPosition(NamedTuple):
@@ -133,6 +140,8 @@ class Snapshots:
         self._paused_until = 0.0
         # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
+        # The first parts that wait for a range deletion, each with its sender and its remaining number of attempts.
+        self._deferred: dict[int, tuple[NodeIndex, bytes, int]] = {}
         self._waiters = CommitWaiters(engine)
         # The groups in which reading a snapshot encountered corruption. The caller clears the entries.
         self.corrupt: dict[int, None] = {}
@@ -224,7 +233,9 @@ class Snapshots:
 
     # ── the learner ──
 
-    def handle_part(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
+    def handle_part(
+        self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects, *, may_defer: bool = True
+    ) -> None:
         """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
 
         Raises:
@@ -247,6 +258,11 @@ class Snapshots:
         try:
             if place.part == 0:
                 group.log.begin_snapshot(place.last, index_term)
+                self._deferred.pop(number, None)
+                if may_defer and not self.drop_large_partitions(number):
+                    self._deferred[number] = peer, payload, _MAX_DEFERRALS
+                    out.commit = True
+                    return
                 self.drop(number)
             self._engine.apply(keys, records)
             if is_last:
@@ -263,6 +279,23 @@ class Snapshots:
         self._waiters.when_durable(self._engine.applied_lsn, answer)
         out.commit = True
 
+    def resume_deferred(self, output: Output, out: Effects) -> None:
+        """Remove the old data of the groups whose first part was deferred, and store that part.
+
+        If writes are queued at every attempt, the keys are finally listed and purged instead.
+        """
+        deferred, self._deferred = self._deferred, {}
+        for number, (peer, payload, attempts) in deferred.items():
+            group = self._groups.get(number)
+            if group is None or group.log.is_whole:
+                continue
+            with suppress(ReadOnly, CorruptionError):
+                if self.drop_large_partitions(number) or not attempts:
+                    self.handle_part(peer, number, payload, output, out, may_defer=False)
+                else:
+                    self._deferred[number] = peer, payload, attempts - 1
+                    out.commit = True
+
     def _accept(self, group: Group, peer: NodeIndex, place: SnapshotPosition, output: Output) -> None:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
         group.commit = max(group.commit, place.last)
@@ -275,6 +308,7 @@ class Snapshots:
         self._waiters.take(tick, out)
         if tick.append_failed:
             self._stored.clear()
+            self._deferred.clear()
 
     def drop_partial(self, group: Group, term: int) -> None:
         """Drop a partial snapshot, because the leader of ``term`` is sending the log from its first entry.
@@ -302,8 +336,27 @@ class Snapshots:
 
     def drop(self, number: int) -> None:
         """Remove all local records of a group."""
-        if keys := [key for head in self.key_prefixes(number) for key, _ in self._engine.scan(head, head + AFTER_ALL)]:
+        self.drop_large_partitions(number)
+        if keys := [
+            key for head in self.key_prefixes(number) for key, _ in iterate(self._engine, head, head + AFTER_ALL)
+        ]:
             self._engine.purge(keys)
+
+    def drop_large_partitions(self, number: int) -> bool:
+        """Remove the group's partitions that are too large to list, and return whether that was possible now.
+
+        Raises:
+            ReadOnly: The disk is full.
+            CorruptionError: The data to drop is corrupt.
+        """
+        engine = self._engine
+        for head in self.key_prefixes(number):
+            if next(islice(iterate(engine, head, head + AFTER_ALL), _MAX_PURGED_KEYS, None), None) is not None:
+                # See drop_unread for the reason why no write may be queued.
+                if engine.applied_lsn > engine.durable_lsn:
+                    return False
+                engine.drop_range(head, after_partition(head))
+        return True
 
     def drop_unread(self, number: int) -> bool:
         """Remove a group's records without reading them, and return whether that was possible now.
@@ -319,7 +372,7 @@ class Snapshots:
 
     def has_records(self, group: int) -> bool:
         """Return whether any record of the group is here, or may be here in a corrupt table."""
-        ranges = (self._engine.scan(head, head + AFTER_ALL) for head in self.key_prefixes(group))
+        ranges = (iterate(self._engine, head, head + AFTER_ALL) for head in self.key_prefixes(group))
         try:
             return any(next(found, None) is not None for found in ranges)
         except CorruptionError:

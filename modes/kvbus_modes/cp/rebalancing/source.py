@@ -18,6 +18,7 @@ from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
@@ -242,7 +243,7 @@ class TransferSource:
         while self._ranges:
             start, end = self._ranges[0]
             try:
-                keys = [key for key, _ in islice(self._engine.scan(start, end), _REMOVED_KEYS)]
+                keys = [key for key, _ in islice(iterate(self._engine, start, end), _REMOVED_KEYS)]
             except CorruptionError:
                 return self._snapshots.drop_unread(number)
             if keys:

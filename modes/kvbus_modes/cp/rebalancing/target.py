@@ -203,6 +203,9 @@ class TransferTarget:
             return
         copy.is_near = copy.is_substituted = False
         if place.part == 0:
+            if not copy.log.is_whole:
+                # A range deletion of the abandoned snapshot is possible only before the log queues a write.
+                self._snapshots.drop_large_partitions(number)
             copy.log.begin_snapshot(place.last, index_term)
             self._snapshots.drop(number)
         self._engine.apply(*self._snapshots.without_dropped(keys, records))

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from struct import pack
 
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import Corrupt, CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
+from kvbus_modes.cp.requests.ranges import DIRECTIONS, read_range
 
 _SCAN_BYTES = 1 << 20
 _CORRUPT_ADVICE = (
@@ -32,6 +34,8 @@ def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[lis
                     if record and values:
                         values.append(_remaining_ttl(record, wall_ms))
             return [*found], expired
+        if (request.expected[0] or b"").startswith(DIRECTIONS):
+            return [read_range(engine, request, wall_ms, expired)], expired
         return [_scan(engine, request, wall_ms, expired)], expired
     except CorruptionError as error:
         return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
@@ -50,7 +54,7 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
         if exhausted:
             head = after_partition(head)
         first = head + prefix
-        for key, record in engine.scan(max(start, first), min(first + AFTER_ALL, head + AFTER_KEYS)):
+        for key, record in iterate(engine, max(start, first), min(first + AFTER_ALL, head + AFTER_KEYS)):
             _, values = read_record(record, wall_ms)
             if not values:
                 expired.append(key)

@@ -1,0 +1,49 @@
+"""Ordered scans, which read a key range from a single partition. Source: PROTOCOL.md, "Ordered scans"."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import takewhile
+from struct import pack
+
+from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, Keyspace
+from kvbus.core.placement.tags import prefix_partition
+from kvbus.core.request import KeyRange, ScanRequest
+from kvbus.errors import BadRequest
+
+
+def narrow(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanRequest:
+    """Return an ordered scan if all keys of ``scan`` have the same tag. Otherwise return ``scan`` unchanged.
+
+    Raises:
+        BadRequest: The scan needs an order that several partitions cannot provide, or its cursor is invalid.
+    """
+    if scan.partitions is not None:
+        return scan
+    partition = prefix_partition(keyspace.name, keyspace.placement, scan.prefix, shift)
+    if partition is None and scan.start is not None and scan.end is not None:
+        shared = bytes(
+            byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], zip(scan.start, scan.end, strict=False))
+        )
+        partition = prefix_partition(keyspace.name, keyspace.placement, shared, shift)
+    if partition is None:
+        if scan.start is not None or scan.end is not None or scan.reverse:
+            raise BadRequest(f"start, end and reverse need keys that share a partition; {_remedy(keyspace)}")
+        return scan
+    low = max(scan.prefix, scan.start or b"")
+    high = min(scan.prefix + AFTER_ALL, AFTER_KEYS, AFTER_KEYS if scan.end is None else scan.end)
+    if scan.cursor is not None:
+        if scan.cursor[:2] != pack(">H", partition):
+            raise BadRequest("cursor belongs to another scan; restart the scan without a cursor")
+        low, high = (low, min(high, scan.cursor[2:])) if scan.reverse else (max(low, scan.cursor[2:]), high)
+    head = keyspace.engine_head(partition)
+    return replace(scan, partitions=[partition], range=KeyRange(head + low, head + high))
+
+
+def _remedy(keyspace: Keyspace) -> str:
+    if keyspace.placement == "tags":
+        return "use a prefix that contains a complete {tag}"
+    return (
+        f"keyspace {keyspace.name} has placement keys, so use one that was added with --placement tags or "
+        "--placement one"
+    )
