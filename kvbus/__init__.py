@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from kvbus.client import (
         AsyncClient,
         AsyncLock,
+        AsyncTransaction,
         Client,
         GetReply,
         Lock,
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
         LockTimeout,
         PutReply,
         Siblings,
+        Transaction,
+        TxnConflict,
+        TxnReply,
         Unreachable,
         lock_value,
     )
@@ -57,6 +61,7 @@ __version__ = "0.1.0.dev0"
 __all__ = [
     "AsyncClient",
     "AsyncLock",
+    "AsyncTransaction",
     "BadRequest",
     "Client",
     "ClientError",
@@ -82,6 +87,9 @@ __all__ = [
     "StaleEpoch",
     "TooLarge",
     "TooManySiblings",
+    "Transaction",
+    "TxnConflict",
+    "TxnReply",
     "Unauthorized",
     "UnknownKeyspace",
     "UnknownOp",
@@ -103,6 +111,10 @@ _CLIENT = frozenset(
         "lock_value",
         "PutReply",
         "Siblings",
+        "AsyncTransaction",
+        "Transaction",
+        "TxnConflict",
+        "TxnReply",
         "Unreachable",
     }
 )

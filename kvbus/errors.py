@@ -13,7 +13,8 @@
         ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized
         ├── NoQuorum                    required, alive
         ├── RequestTimeout              cause; never definite
-        ├── Conflict, SessionExpired, TooManySiblings, StaleEpoch
+        ├── Conflict                    TxnConflict is its subclass for transactions (kvbus.client)
+        ├── SessionExpired, TooManySiblings, StaleEpoch
         ├── Overloaded                  retry_after_ms
         ├── ReadOnly, Corrupt, ShuttingDown, Internal
         └── Unreachable                 the request was not sent to any node (kvbus.client)

@@ -15,7 +15,7 @@ from kvbus.cli.backup.restore import restore
 from kvbus.cli.cluster import autoscale, keygen, keyspace, local, members, node
 from kvbus.cli.cluster.init.command import init
 from kvbus.cli.connection import choose_key
-from kvbus.cli.data import keys, scan, watch
+from kvbus.cli.data import keys, scan, txn, watch
 from kvbus.cli.demo.command import demo
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.faults import check_history, link_faults, partition, pause, torture
@@ -70,6 +70,7 @@ _add_panel(
         "delete": (keys.delete, "Delete a key, or all keys with a prefix."),
         "cas": (keys.cas, "Compare and swap a value (CP keyspaces)."),
         "incr": (keys.incr, "Increment a counter (CP keyspaces)."),
+        "txn": (txn.txn, "Read and write keys atomically (CP keyspaces)."),
         "touch": (keys.touch, "Set a key's TTL."),
         "scan": (scan.scan, "List keys, optionally by prefix."),
         "watch": (watch.watch, "Print changes to keys as they happen."),

@@ -18,14 +18,16 @@ if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.lock import AsyncLock
     from kvbus.client.api.lease import lock_value
+    from kvbus.client.api.transactions import AsyncTransaction, Transaction
     from kvbus.client.failures import LockLost, LockTimeout, Siblings, Unreachable
-    from kvbus.client.replies import GetReply, PutReply, ScanEntry
+    from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.lock import Lock
 
 __all__ = [
     "AsyncClient",
     "AsyncLock",
+    "AsyncTransaction",
     "Client",
     "GetReply",
     "Lock",
@@ -34,6 +36,9 @@ __all__ = [
     "PutReply",
     "ScanEntry",
     "Siblings",
+    "Transaction",
+    "TxnConflict",
+    "TxnReply",
     "Unreachable",
     "lock_value",
 ]
@@ -50,6 +55,10 @@ _HOMES = {
     "PutReply": "kvbus.client.replies",
     "ScanEntry": "kvbus.client.replies",
     "Siblings": "kvbus.client.failures",
+    "AsyncTransaction": "kvbus.client.api.transactions",
+    "Transaction": "kvbus.client.api.transactions",
+    "TxnConflict": "kvbus.client.replies",
+    "TxnReply": "kvbus.client.replies",
     "Unreachable": "kvbus.client.failures",
 }
 

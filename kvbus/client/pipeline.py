@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack, cast
 from weakref import ref
@@ -10,9 +10,9 @@ from weakref import ref
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import TrackedReplies, UnreadErrors
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, RequestParams, WriteOptions
-from kvbus.client.api.requests import Text
-from kvbus.client.replies import GetReply, Outcome, PutReply
+from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, RequestParams, TxnOptions, WriteOptions
+from kvbus.client.api.requests import Puts, Revisions, Text
+from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply
 from kvbus.errors import ClientError
 
 R = TypeVar("R")
@@ -146,6 +146,32 @@ class Pipeline:
             A ticket for the new number.
         """
         return self._add(requests.incr(_Piped, self._terms, key, by, id, options))
+
+    def txn(
+        self,
+        *,
+        expect: Revisions | None = None,
+        put: Puts | None = None,
+        delete: Iterable[Text] = (),
+        get: Iterable[Text] = (),
+        id: Text | None = None,
+        **options: Unpack[TxnOptions],
+    ) -> Ticket[TxnReply]:
+        """Queue a transaction. See :meth:`Client.txn`.
+
+        Args:
+            expect: The revision that each key must have. 0 requires that the key does not exist.
+            put: The value to write to each key, or a tuple of the value and its TTL in milliseconds.
+            delete: The keys to delete.
+            get: The keys to read. The values are those from before the writes.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
+                hour, the writes are applied only once.
+            **options: See :class:`~kvbus.client.api.options.TxnOptions`.
+
+        Returns:
+            A ticket for the revision of the writes and the values of the keys in ``get``.
+        """
+        return self._add(requests.txn(_Piped, self._terms, expect, put, delete, get, id, options))
 
     def __enter__(self) -> Self:
         return self

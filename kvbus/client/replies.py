@@ -9,7 +9,7 @@ from typing import NamedTuple, cast
 
 from kvbus.client.failures import Siblings
 from kvbus.core.operations import OPERATIONS
-from kvbus.errors import ClientError, Overloaded, error_from_map
+from kvbus.errors import ClientError, Conflict, Overloaded, error_from_map
 
 Fields = Mapping[str, object]
 _DEFAULT_RETRY_MS = 20
@@ -150,7 +150,35 @@ class ExpiringEntry(ScanEntry):
     lives: list[int | None]
 
 
-Outcome = PutReply | GetReply | int | Fields | ClientError
+class TxnReply(NamedTuple):
+    """The result of a transaction whose conditions held.
+
+    Attributes:
+        rev: The revision of all its writes, or None if it has no writes.
+        reads: A reply for each key in ``get``, in order. The values are those from before the writes.
+        replayed: Whether an earlier transaction with the same id had already committed, so nothing was written. ``rev``
+            is then the revision of that transaction, and ``reads`` holds the current values.
+    """
+
+    rev: int | None
+    reads: list[GetReply]
+    replayed: bool = False
+
+
+class TxnConflict(Conflict):
+    """A key of a transaction is not at the expected revision. Nothing was written."""
+
+    @property
+    def current(self) -> dict[bytes, GetReply]:
+        """The current revision and value of each key in ``expect`` and ``get``.
+
+        If the values exceed 1 MiB together, only the revisions are included.
+        """
+        rows = cast("list[tuple[bytes, int, list[bytes]]]", self.details.get("current", ()))
+        return {key: _revised_get(values, revision) for key, revision, values in rows}
+
+
+Outcome = PutReply | GetReply | TxnReply | int | Fields | ClientError
 
 
 # Call tuple.__new__ directly. A named tuple's constructor wraps it in Python and takes twice as long.
@@ -188,9 +216,11 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     Raises:
         MalformedReply: The reply does not have the structure that this frame requires.
     """
+    shape = _SHAPES.get(kind)
+    if shape == "transaction":
+        return [_transaction_outcome(reply)]
     if reply.get("ok") is not True:
         return [error_of(reply.get("error")) for _ in range(count)]
-    shape = _SHAPES.get(kind)
     if shape in ("values", "version"):
         found = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
         found = _with_revisions(found, packed, reply) if "rev" in reply or "revs" in reply else found
@@ -201,6 +231,25 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
             raise MalformedReply("number is not an integer")
         return [number]
     return [{name: value for name, value in reply.items() if name not in ("id", "ok")}]
+
+
+def _transaction_outcome(reply: Fields) -> Outcome:
+    if reply.get("ok") is not True:
+        error = error_of(reply.get("error"))
+        return TxnConflict(error.message, details=error.details) if isinstance(error, Conflict) else error
+    revisions = reply.get("revs")
+    if type(revisions) is not list:
+        raise MalformedReply("revs is not an array")
+    numbers = cast("list[int]", revisions)
+    values = cast("list[list[bytes]]", _column(reply, "values", len(numbers)))
+    reads = list(map(_revised_get, values, numbers))
+    return TxnReply(cast("int | None", reply.get("rev")), reads, reply.get("replayed") is True)
+
+
+def _revised_get(values: list[bytes], revision: int) -> GetReply:
+    reply = RevisedGet(values, None)
+    reply.revision = revision
+    return reply
 
 
 def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:

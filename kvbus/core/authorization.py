@@ -36,7 +36,11 @@ class Grant:
         Raises:
             Unauthorized: The client's role or keyspaces do not permit it. The message names the requirement.
         """
-        if op not in self._operations and not (self.role == "admin" and op.startswith("admin.")):
+        if (
+            op not in self._operations
+            and not (self.role == "admin" and op.startswith("admin."))
+            and not _only_reads(op, fields)
+        ):
             needed = next((role for role in ("read", "write") if op in ROLES[role]), "admin")
             raise Unauthorized(f"{self.name} has the role {self.role}, and {op[:_MAX_SHOWN_CHARACTERS]} needs {needed}")
         if self.keyspaces is not None and op not in _OPEN_OPERATIONS:
@@ -46,6 +50,11 @@ class Grant:
                 raise Unauthorized(
                     f"{self.name} may use {allowed}, not the keyspace {str(keyspace)[:_MAX_SHOWN_CHARACTERS]!r}"
                 )
+
+
+def _only_reads(op: str, fields: Mapping[str, object]) -> bool:
+    names = OPERATIONS[op].write_fields if op in OPERATIONS else ()
+    return bool(names) and not any(fields.get(name) for name in names)
 
 
 class RevokedGrant(Grant):

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 Scope = Literal["key", "batch", "range", "node", "membership", "fault", "backup", "reserved"]
 Role = Literal["any", "read", "write", "admin"]
-ReplyShape = Literal["values", "version", "number", "fields"]
+ReplyShape = Literal["values", "version", "number", "transaction", "fields"]
 Overlap = Literal["never", "equal_options", "always"]
 
 
@@ -24,9 +24,10 @@ class OperationSpec(NamedTuple):
         role: The lowest role that permits the operation. ``any`` also ignores a client's keyspace restrictions.
         arguments: The request fields that set no option. Every operation also accepts ``COMMON_FIELDS``.
         options: The other request fields. Each mode declares which of them it supports.
+        write_fields: The fields without which a request only reads, and needs only the role ``read``.
         is_write: Whether the operation changes keys. A client never resends a write that may have reached a node.
-        reply: The shape of the reply: values with a version token, only a version token, the integer ``number``, or a
-            map that the client returns without decoding it.
+        reply: The shape of the reply: values with a version token, only a version token, the integer ``number``, the
+            result of a transaction, or a map that the client returns without decoding it.
         overlap: Whether a client may have several consecutive operations of this kind in flight on one key.
         batch_of: For a batch, the operation that it applies to each key.
         feature: The feature that the other members must support first. Set it for every new ``key`` operation.
@@ -37,6 +38,7 @@ class OperationSpec(NamedTuple):
     role: Role
     arguments: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
+    write_fields: tuple[str, ...] = ()
     is_write: bool = False
     reply: ReplyShape = "fields"
     overlap: Overlap = "never"
@@ -79,6 +81,17 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         unsupported_hint="concurrent increments would conflict; use a CP keyspace",
     ),
     "touch": OperationSpec("key", "write", ("key",), (*_WRITE, "ttl_ms"), is_write=True, feature="touch"),
+    "txn": OperationSpec(
+        "key",
+        "write",
+        ("expect", "put", "delete", "get", "once"),
+        ("ttl_ms",),
+        write_fields=("put", "delete"),
+        is_write=True,
+        reply="transaction",
+        feature="txn",
+        unsupported_hint="use a keyspace from kvbus keyspace add NAME --mode cp --placement tags",
+    ),
     "mget": OperationSpec("batch", "read", ("keys",), (*_READ, "with_ttl"), reply="values", batch_of="get"),
     "mput": OperationSpec(
         "batch",

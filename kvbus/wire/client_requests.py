@@ -28,6 +28,7 @@ from kvbus.core.request import (
     ScanRequest,
 )
 from kvbus.core.tick import Tick
+from kvbus.core.transaction import TXN, TransactionCall
 from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
@@ -35,6 +36,7 @@ from kvbus.wire import request_fields
 from kvbus.wire.cbor import CborError, decode_map
 from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
+from kvbus.wire.transaction_requests import read_transaction
 
 __all__ = ["RETRY_AFTER_MS", "Intake", "ServedKeyspace"]
 
@@ -72,6 +74,7 @@ class Intake:
         self.operations = 0
         self._parsers: Mapping[str, Callable[[ClientOrigin | PeerOrigin, int | bytes, dict[str, object]], None]] = {
             **dict.fromkeys(in_scope("key"), self._single),
+            TXN: self._transaction,
             **dict.fromkeys(in_scope("batch"), self._batch),
             **dict.fromkeys(in_scope("range"), self._scan),
             **dict.fromkeys(in_scope("node", "membership", "fault", "backup"), self._node_request),
@@ -216,6 +219,16 @@ class Intake:
             columns.values.append(value)
             columns.contexts.append(context)
         self._add_one(columns, call, key)
+
+    def _transaction(
+        self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]
+    ) -> None:
+        keyspace = self._keyspace(fields, TXN)
+        options = options_of(fields, TXN, keyspace)
+        transaction = read_transaction(fields, options.ttl_ms, self._limits)
+        call = TransactionCall(origin, request_id, keyspace.token_name, transaction)
+        columns = self._column_for(call, cast("str", fields.get("ks", DEFAULT_KEYSPACE)), options, transaction.keys)
+        self._add_one(columns, call, transaction.keys[0])
 
     def _add_one(self, columns: RequestColumns, call: Call, key: bytes) -> None:
         self.operations += 1

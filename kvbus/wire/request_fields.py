@@ -142,12 +142,18 @@ def revision(fields: Mapping[str, object]) -> bytes:
 
 def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
     """Return the amount of an ``incr`` as text, and its idempotency id."""
-    by, once = fields.get("by", 1), fields.get("once")
+    by = fields.get("by", 1)
     if type(by) is not int or not -MAX_STEP <= by <= MAX_STEP:
         raise BadRequest(f"by must be an integer from {-MAX_STEP} to {MAX_STEP}")
-    if once is not None and (type(once) is not bytes or not 1 <= len(once) <= MAX_ONCE_BYTES):
-        raise BadRequest(f"an increment's id (once) must have 1 to {MAX_ONCE_BYTES} bytes")
-    return b"%d" % by, once
+    return b"%d" % by, once(fields, "an increment")
+
+
+def once(fields: Mapping[str, object], owner: str) -> bytes | None:
+    """Return the idempotency id of a request. ``owner`` names the kind of request in the error."""
+    found = fields.get("once")
+    if found is not None and (type(found) is not bytes or not 1 <= len(found) <= MAX_ONCE_BYTES):
+        raise BadRequest(f"{owner}'s id (once) must have 1 to {MAX_ONCE_BYTES} bytes")
+    return found
 
 
 def check_watch(fields: Mapping[str, object], limits: Limits) -> None:

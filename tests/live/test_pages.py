@@ -14,17 +14,20 @@ from kvbus.client import Client
 from kvbus.local.temporary import TemporaryCluster
 
 CHECKOUT = Path(__file__).resolve().parents[2]
+KEYSPACES = {"default": {"mode": "ap"}, "bank": {"mode": "cp"}, "shop": {"mode": "cp", "placement": "tags"}}
 
 
 @pytest.fixture(scope="module")
 def addresses() -> Iterator[list[str]]:
-    with TemporaryCluster(keyspaces={"default": {"mode": "ap"}, "bank": {"mode": "cp"}}) as running:
+    with TemporaryCluster(keyspaces=KEYSPACES) as running:
         with running.cluster_client(keyspace="bank") as client:
             client.put("account", "100")  # GETTING_STARTED writes this key with the command line.
         yield [node.client.removeprefix("tcp://") for node in running.nodes.values()]
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/GETTING_STARTED.md", "docs/PYTHON.md", "docs/RECIPES.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/GETTING_STARTED.md", "docs/PYTHON.md", "docs/RECIPES.md", "docs/TRANSACTIONS.md"]
+)
 def test_the_examples_run(addresses: list[str], page: str) -> None:
     text = (CHECKOUT / page).read_text(encoding="utf-8")
     program = "\n".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))

@@ -23,8 +23,8 @@ def demo(
 ) -> None:
     """Run a guided tour on a temporary local cluster.
 
-    The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, and finally
-    kills all owners of a key.
+    The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, transfers
+    money in a transaction, and finally kills all owners of a key.
     """
     from rich.console import Console
 
@@ -46,19 +46,21 @@ def _scale(console: Console) -> list[Measurement]:
 
 
 def _all(console: Console, begun: float) -> list[Measurement]:
-    from kvbus.cli.demo import basics, network_partition, sloppy_quorum
+    from kvbus.cli.demo import basics, network_partition, sloppy_quorum, transfer
     from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
     from kvbus.local.temporary import TemporaryCluster
 
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
     answered = AvailabilityTable()
-    with TemporaryCluster(3, {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}) as stage:
+    keyspaces = {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}
+    with TemporaryCluster(3, {**keyspaces, transfer.KEYSPACE: transfer.SETTINGS}) as stage:
         measured = [Measurement("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
         measured += basics.load_and_verify(stage, console)
         measured += basics.siblings(stage, console)
         measured += basics.kill_node(stage, console, answered)
         measured += basics.restart_node(stage, console)
         measured += network_partition.act(stage, console, answered)
+        measured += transfer.act(stage, console)
     return measured + sloppy_quorum.act(console)
 
 

@@ -5,6 +5,8 @@ continues:
 
 - A procedure that takes a turn on a key, such as ``modify``. Later operations on the key are held until it ends.
 - A batch of several chunks. Its unsent operations on a key are submitted early if a later call uses that key.
+
+A transaction that must wait for a turn is held on all its keys, so later operations on any of them wait too.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ from time import monotonic
 from typing import NamedTuple
 
 from kvbus.client.api.operation import Operation
+from kvbus.client.api.requests import transaction_keys
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.timeouts import queue_timeout
 from kvbus.client.replies import Outcome
+from kvbus.core.transaction import TXN
 
 Place = tuple[str, bytes]
 _DEADLINE_STEPS = 100
@@ -40,7 +44,7 @@ class CallOrder:
 
     def __init__(self, to_machine: Callable[[Operation], bool]) -> None:
         self.submit = self._to_machine = to_machine
-        # The first item of each queue is the future of the turn in progress.
+        # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
         self._queues: dict[Place, deque[asyncio.Future[None] | Operation]] = {}
         self._held: dict[Operation, _Wait] = {}
         # The deferred operations of each key form a linked list, from the last one to the first.
@@ -57,19 +61,7 @@ class CallOrder:
 
     def leave(self, place: Place, granted: asyncio.Future[None]) -> None:
         """End or abandon a turn, and release the operations and the turn that waited only for it."""
-        queue = self._queues[place]
-        had_turn = queue[0] is granted
-        queue.remove(granted)
-        while had_turn and queue:
-            first = queue[0]
-            if not isinstance(first, Operation):
-                first.set_result(None)
-                break
-            queue.popleft()
-            self._release(first)
-        if not queue:
-            del self._queues[place]
-            self._select_submit()
+        self._remove(granted, [place])
 
     def defer(self, operations: Sequence[Operation]) -> None:
         """Reserve places for ``operations``. Pass each of them to ``submit_deferred`` or ``withdraw`` later."""
@@ -93,7 +85,7 @@ class CallOrder:
         place, is_full = _place_of(due[0]), False
         for each in reversed(due):
             if each.outcome is None:
-                is_full = self._submit_or_hold(place, each)
+                is_full = self._submit_or_hold([place], each)
         if self._last_deferred[place] is due[0]:
             del self._last_deferred[place]
             self._select_submit()
@@ -110,7 +102,8 @@ class CallOrder:
         """Fail all deferred and held operations."""
         reason = "the client was closed before the request was sent"
         self.withdraw(list(self._deferred), reason)
-        for operation in list(self._held):
+        # The newest operation fails first, so that no failure releases another operation.
+        for operation in reversed(list(self._held)):
             self._fail_held(operation, Unreachable(reason))
 
     def _select_submit(self) -> None:
@@ -119,19 +112,42 @@ class CallOrder:
     def _submit_in_order(self, operation: Operation) -> bool:
         if operation.key is None:
             return self._to_machine(operation)
-        place = _place_of(operation)
-        self.submit_deferred(self._last_deferred.get(place))
-        return self._submit_or_hold(place, operation)
+        places = _places_of(operation)
+        for place in places:
+            self.submit_deferred(self._last_deferred.get(place))
+        return self._submit_or_hold(places, operation)
 
-    def _submit_or_hold(self, place: Place, operation: Operation) -> bool:
-        queue = self._queues.get(place)
-        if queue is None:
+    def _submit_or_hold(self, places: Sequence[Place], operation: Operation) -> bool:
+        if self._queues.keys().isdisjoint(places):
             return self._to_machine(operation)
-        queue.append(operation)
+        for place in places:
+            self._queues.setdefault(place, deque()).append(operation)
         seconds = operation.terms.deadline_ms / 1000
         timeout = asyncio.get_running_loop().call_later(seconds, self._fail_held, operation, queue_timeout())
         self._held[operation] = _Wait(monotonic(), timeout)
         return False
+
+    def _remove(self, item: asyncio.Future[None] | Operation, places: Sequence[Place]) -> None:
+        """Remove a turn or a held operation from its queues, and start the items that waited only for it."""
+        # The places whose queue has a new first item.
+        advanced = {place: None for place in places if self._queues[place][0] is item}
+        for place in places:
+            self._queues[place].remove(item)
+        while advanced:
+            place, _ = advanced.popitem()
+            queue = self._queues[place]
+            if not queue:
+                del self._queues[place]
+            elif not isinstance(first := queue[0], Operation):
+                first.set_result(None)
+            else:
+                needed = _places_of(first)
+                if all(self._queues[each][0] is first for each in needed):
+                    for each in needed:
+                        self._queues[each].popleft()
+                        advanced[each] = None
+                    self._release(first)
+        self._select_submit()
 
     def _release(self, operation: Operation) -> None:
         """Submit a held operation with the remainder of its deadline."""
@@ -145,8 +161,14 @@ class CallOrder:
 
     def _fail_held(self, operation: Operation, error: Outcome) -> None:
         self._held.pop(operation).timeout.cancel()
-        self._queues[_place_of(operation)].remove(operation)
+        self._remove(operation, _places_of(operation))
         operation.settle(error)
+
+
+def _places_of(operation: Operation) -> list[Place]:
+    if operation.kind == TXN:
+        return [(operation.terms.keyspace, key) for key in transaction_keys(operation.terms)]
+    return [_place_of(operation)]
 
 
 def _place_of(operation: Operation) -> Place:

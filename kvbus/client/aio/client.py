@@ -13,14 +13,15 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from inspect import isawaitable
 from pathlib import Path
 from random import getrandbits, random
 from time import monotonic
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack, cast
+from typing import Any, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.eager_calls import starts_at_once
@@ -40,16 +41,19 @@ from kvbus.client.api.options import (
     NodeOptions,
     ReadOptions,
     TouchOptions,
+    TransactOptions,
+    TxnOptions,
     WriteOptions,
     default_params,
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
-from kvbus.client.api.requests import Items, Text
+from kvbus.client.api.requests import Items, Puts, Revisions, Text
 from kvbus.client.api.scan import AsyncEntries, Scan
+from kvbus.client.api.transactions import AsyncTransaction, TransactLoop
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
+from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
@@ -288,6 +292,88 @@ class AsyncClient:
             ClientError: The operation failed for another reason.
         """
         return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
+
+    def txn(
+        self,
+        *,
+        expect: Revisions | None = None,
+        put: Puts | None = None,
+        delete: Iterable[Text] = (),
+        get: Iterable[Text] = (),
+        id: Text | None = None,
+        **options: Unpack[TxnOptions],
+    ) -> ReplyFuture[TxnReply]:
+        """Atomically check revisions, and read and write keys that share a tag (CP keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            expect: The revision that each key must have. 0 requires that the key does not exist.
+            put: The value to write to each key, or a tuple of the value and its TTL in milliseconds.
+            delete: The keys to delete.
+            get: The keys to read. The values are those from before the writes.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
+                hour, the writes are applied only once.
+            **options: See :class:`~kvbus.client.api.options.TxnOptions`.
+
+        Returns:
+            A future for the revision of the writes and the values of the keys in ``get``.
+
+        Raises:
+            TxnConflict: A key is not at the expected revision. Nothing was written.
+            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.txn(FutureOperation, self._terms, expect, put, delete, get, id, options))
+
+    # This method does not start at once, because ``fn`` must stay in one task for ``asyncio.timeout`` to work in it.
+    @overload
+    async def transact(
+        self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: None = None, **options: Unpack[TransactOptions]
+    ) -> T: ...
+
+    @overload
+    async def transact(
+        self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: Text, **options: Unpack[TransactOptions]
+    ) -> T | None: ...
+
+    async def transact(
+        self,
+        fn: Callable[[AsyncTransaction], Awaitable[T] | T],
+        *,
+        id: Text | None = None,
+        **options: Unpack[TransactOptions],
+    ) -> T | None:
+        """Run ``fn`` as a transaction on keys that share a tag (CP keyspaces only).
+
+        The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
+        again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
+
+        Args:
+            fn: A function that receives an :class:`~kvbus.client.api.transactions.AsyncTransaction`. It must be an
+                async function if it reads. It first runs when you await the call.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
+                hour, the writes are applied only once.
+            **options: See :class:`~kvbus.client.api.options.TransactOptions`.
+
+        Returns:
+            The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
+
+        Raises:
+            TxnConflict: Competing writes used up the deadline. Nothing was written.
+            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
+            ClientError: The operation failed for another reason.
+        """
+        loop = TransactLoop(self._caller, id, options)
+        while True:
+            result, error = None, None
+            try:
+                returned = fn(AsyncTransaction(loop.attempt, self._perform))
+                result = cast("T", await returned if isawaitable(returned) else returned)
+            except Exception as raised:
+                error = raised
+            if await self._perform(loop.finish(error)):
+                return None if loop.is_replayed else result
 
     @starts_at_once(_can_use)
     async def get_many(

@@ -109,6 +109,28 @@ class TouchOptions(TypedDict, total=False):
     keyspace: str | None
 
 
+class TransactOptions(TypedDict, total=False):
+    """The options of ``transact``.
+
+    Attributes:
+        deadline_ms: The timeout in milliseconds. For ``transact``, it is the time after which no new attempt starts.
+        keyspace: The keyspace to use instead of the client's default.
+    """
+
+    deadline_ms: int | None
+    keyspace: str | None
+
+
+class TxnOptions(TransactOptions, total=False):
+    """The options of ``txn``, which include those of :class:`TransactOptions`.
+
+    Attributes:
+        ttl_ms: The TTL in milliseconds of the puts that do not state their own.
+    """
+
+    ttl_ms: int | None
+
+
 class NodeOptions(TypedDict, total=False):
     """The options of requests about a node.
 
@@ -202,6 +224,8 @@ WRITE_OPTIONS = frozenset(WriteOptions.__annotations__)
 DELETE_OPTIONS = WRITE_OPTIONS - {"ttl_ms"}
 CAS_OPTIONS = frozenset(CasOptions.__annotations__)
 INCREMENT_OPTIONS = frozenset(IncrementOptions.__annotations__)
+TRANSACT_OPTIONS = frozenset(TransactOptions.__annotations__)
+TXN_OPTIONS = TRANSACT_OPTIONS | {"ttl_ms"}
 TOUCH_OPTIONS = WRITE_OPTIONS | {"rev"}
 GET_OPTIONS = frozenset(ReadOptions.__annotations__) | {"with_ttl"}
 READ_OPTIONS = frozenset(ReadOptions.__annotations__)

@@ -13,6 +13,7 @@ from kvbus.client.api.options import (
     INCREMENT_OPTIONS,
     NODE_OPTIONS,
     TOUCH_OPTIONS,
+    TXN_OPTIONS,
     WRITE_OPTIONS,
     Options,
     RequestParams,
@@ -20,6 +21,8 @@ from kvbus.client.api.options import (
     resolve_params,
     to_bytes,
 )
+from kvbus.core.transaction import TXN
+from kvbus.errors import BadRequest
 
 Text = bytes | str
 """A key or a value. A ``str`` is stored as UTF-8 and is returned as ``bytes``."""
@@ -28,6 +31,13 @@ Item = tuple[Text, Text] | tuple[Text, Text, bytes | None]
 """A key, a value and optionally the context from an earlier reply."""
 
 Items = Iterable[Item] | Mapping[str, Text] | Mapping[bytes, Text]
+
+Revisions = Mapping[str, int] | Mapping[bytes, int] | Mapping[Text, int]
+"""The revision that a transaction expects for each key."""
+
+TxnValue = Text | tuple[Text, int | None]
+Puts = Mapping[str, TxnValue] | Mapping[bytes, TxnValue] | Mapping[Text, TxnValue]
+"""The puts of a transaction. Each key maps to a value, or to a value and its TTL in milliseconds."""
 
 CallerOptions = Mapping[str, object]
 Request = TypeVar("Request", bound=Operation)
@@ -91,6 +101,75 @@ def touch(
         raise TypeError("rev must be an int: the rev of an earlier reply")
     params = resolve_params(own, {**options, "ttl_ms": ttl_ms}, TOUCH_OPTIONS, "touch")
     return make("touch", params, to_bytes(key, "key"), None, None)
+
+
+def txn(
+    make: OperationFactory[Request],
+    own: RequestParams,
+    expect: Revisions | None,
+    put: Puts | None,
+    delete: Iterable[Text],
+    get: Iterable[Text],
+    once: object,
+    options: CallerOptions,
+) -> Request:
+    """Build a transaction. Its first key routes it. ``once`` is its optional idempotency key."""
+    params = resolve_params(own, options, TXN_OPTIONS, "txn") if options else own
+    arrays = {
+        "expect": tuple((to_bytes(key, "key"), _unsigned(rev, "a revision")) for key, rev in _pairs(expect, "expect")),
+        "put": tuple(_txn_put(key, value) for key, value in _pairs(put, "put")),
+        "delete": _txn_keys(delete, "delete"),
+        "get": _txn_keys(get, "get"),
+    }
+    fields: Options = tuple((name, items) for name, items in arrays.items() if items)
+    if not fields:
+        raise BadRequest("a transaction needs at least one key in expect, put, delete or get")
+    if once is not None:
+        fields += (("once", to_bytes(once, "id")),)
+    params = params.with_fields(fields)
+    return make(TXN, params, transaction_keys(params)[0], None, None)
+
+
+def transaction_keys(params: RequestParams) -> list[bytes]:
+    """Return each key of a transaction once."""
+    keys: list[bytes] = []
+    for name, items in params.options:
+        if name in ("expect", "put"):
+            keys += [item[0] for item in cast("Iterable[tuple[bytes]]", items)]
+        elif name in ("delete", "get"):
+            keys += cast("Iterable[bytes]", items)
+    return list(dict.fromkeys(keys))
+
+
+def _pairs(given: object, name: str) -> Iterable[tuple[object, object]]:
+    if given is None:
+        return ()
+    if not isinstance(given, Mapping):
+        raise TypeError(f"{name} must be a dict, not {type(given).__name__}")
+    return cast("Mapping[object, object]", given).items()
+
+
+def _txn_put(key: object, given: object) -> tuple[object, ...]:
+    if not isinstance(given, tuple):
+        return to_bytes(key, "key"), to_bytes(given, "value")
+    pair = cast("tuple[object, ...]", given)
+    if len(pair) != 2:
+        raise TypeError("put maps each key to a value or to (value, ttl_ms)")
+    return to_bytes(key, "key"), to_bytes(pair[0], "value"), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
+
+
+def _txn_keys(keys: Iterable[Text], name: str) -> tuple[bytes, ...]:
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"{name} must be a list of keys, not a single {type(keys).__name__}")
+    return tuple(to_bytes(key, "key") for key in keys)
+
+
+def _unsigned(number: object, name: str) -> int:
+    if type(number) is not int:
+        raise TypeError(f"{name} must be an int, not {type(number).__name__}")
+    if not 0 <= number < 1 << 64:
+        raise BadRequest(f"{name} must be an unsigned integer of 64 bits")
+    return number
 
 
 def puts(make: OperationFactory[Request], own: RequestParams, items: Items, asked: CallerOptions) -> list[Request]:

@@ -15,6 +15,7 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import BATCH_FOR
+from kvbus.core.transaction import TXN
 from kvbus.wire.cbor import dumps
 
 FRAME_KEYS = 256
@@ -52,6 +53,9 @@ class Frame:
         fields: dict[str, object] = {"id": request_id}
         if first.kind in BATCH_FOR and len(operations) > 1:
             self._encode_columns(fields)
+        elif first.kind == TXN:
+            # The keys are in the options. The operation's own key only routes it.
+            fields["op"] = TXN
         else:
             fields["op"] = first.kind
             for name, value in (("key", first.key), ("value", first.value), ("ctx", first.ctx)):

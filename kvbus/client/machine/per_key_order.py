@@ -5,6 +5,8 @@ operations go to different nodes or one of them is retried.
 
 Consecutive gets of a key may be in flight together. The same applies to deletes, to increments and to writes that
 expect the same revision. Consecutive puts with the same options are sent in one frame.
+
+A transaction joins the queues of all its keys at once, and is sent when it has reached the front of each of them.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ from typing import cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.api.requests import transaction_keys
 from kvbus.client.machine.batching import FRAME_BYTES, Frame
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
+from kvbus.core.transaction import TXN
 
 _DEADLINE_SHARE = 0.1
 """The fraction of its timeout that an operation may lose by joining a frame, since a frame has one deadline."""
@@ -28,6 +32,8 @@ class KeyOrders:
 
     def __init__(self) -> None:
         self._orders: dict[str, KeyOrder[Operation]] = {}
+        # The keys for which each waiting transaction is still queued.
+        self._awaited: dict[Operation, dict[bytes, None]] = {}
 
     def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
         """Set the deadlines of new operations and return those that may be sent. The others are queued."""
@@ -41,6 +47,15 @@ class KeyOrders:
                 seconds = known.deadline_ms * 0.001
                 order = self._orders.get(known.keyspace) or self._orders.setdefault(known.keyspace, KeyOrder())
                 under_way = order.open
+                # Each transaction has its own parameters, so only this branch needs to check for one.
+                if operation.kind == TXN:
+                    operation.deadline = now + seconds
+                    _, awaited = order.reserve(transaction_keys(known), operation)
+                    if awaited:
+                        self._awaited[operation] = awaited
+                    else:
+                        begun.append(operation)
+                    continue
             operation.deadline = now + seconds
             key = operation.key
             if key is not None:
@@ -58,8 +73,18 @@ class KeyOrders:
             return []
         order = self._orders[operations[0].terms.keyspace]
         begun: list[Operation] = []
-        for key in order.finish(cast("list[bytes]", [operation.key for operation in operations])):
+        if operations[0].kind == TXN:
+            unreserved = self._awaited.pop(operations[0], {})
+            keys = [key for key in transaction_keys(operations[0].terms) if key not in unreserved]
+        else:
+            keys = cast("list[bytes]", [operation.key for operation in operations])
+        for key in order.finish(keys):
             first = order.begin(key)
+            if first.kind == TXN:
+                del self._awaited[first][key]
+                if self._awaited[first]:
+                    continue
+                del self._awaited[first]
             begun.append(first)
             while (following := order.next(key)) is not None and _are_interchangeable(first, following):
                 begun.append(order.begin(key))
@@ -94,15 +119,18 @@ class KeyOrders:
         return list(firsts.values())
 
     def overdue(self, now: float) -> list[Operation]:
-        """Remove and return the queued operations whose deadline has passed."""
-        found: list[Operation] = []
+        """Remove and return the queued operations whose deadline has passed.
+
+        Pass each transaction among them to :meth:`ended`, which releases the keys that it has reserved.
+        """
+        found: dict[Operation, None] = {}
         for order in self._orders.values():
             if order.has_waiting:
                 late = [(key, operation) for key, operation in order.waiting() if operation.deadline <= now]
                 for key, operation in late:
                     order.withdraw(key, operation)
-                    found.append(operation)
-        return found
+                    found[operation] = None
+        return list(found)
 
     def waiting(self) -> int:
         """Return the number of queued operations."""

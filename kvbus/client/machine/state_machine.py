@@ -46,6 +46,7 @@ from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
+from kvbus.core.transaction import TXN
 from kvbus.errors import (
     ClientError,
     Internal,
@@ -326,8 +327,10 @@ class ClientMachine:
             for operation in overdue:
                 operation.settle(self._unsent_error(operation, now))
             self._unblock_each(overdue)
-        for operation in self._orders.overdue(now):
+        queued = self._orders.overdue(now)
+        for operation in queued:
             operation.settle(queue_timeout())
+        self._unblock_each([operation for operation in queued if operation.kind == TXN])
 
     def close(self) -> None:
         """Fail all pending operations. The failure is definite unless the operation is in flight. Stop all watches."""

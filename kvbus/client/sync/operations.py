@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
+from inspect import iscoroutine
 from types import TracebackType
-from typing import Self, TypeVar, Unpack, cast
+from typing import Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
@@ -20,13 +21,16 @@ from kvbus.client.api.options import (
     ReadOptions,
     RequestParams,
     TouchOptions,
+    TransactOptions,
+    TxnOptions,
     WriteOptions,
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
-from kvbus.client.api.requests import Items, Text
+from kvbus.client.api.requests import Items, Puts, Revisions, Text
 from kvbus.client.api.scan import Entries, Scan
+from kvbus.client.api.transactions import Transaction, TransactLoop
 from kvbus.client.pipeline import Pipeline
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry
+from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -161,6 +165,78 @@ class BlockingOperations(ABC):
             ClientError: The operation failed for another reason.
         """
         return cast("int", self._one(requests.incr(Operation, self._terms, key, by, id, options)))
+
+    def txn(
+        self,
+        *,
+        expect: Revisions | None = None,
+        put: Puts | None = None,
+        delete: Iterable[Text] = (),
+        get: Iterable[Text] = (),
+        id: Text | None = None,
+        **options: Unpack[TxnOptions],
+    ) -> TxnReply:
+        """Atomically check revisions, and read and write keys that share a tag (CP keyspaces only).
+
+        Args:
+            expect: The revision that each key must have. 0 requires that the key does not exist.
+            put: The value to write to each key, or a tuple of the value and its TTL in milliseconds.
+            delete: The keys to delete.
+            get: The keys to read. The values are those from before the writes.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
+                hour, the writes are applied only once.
+            **options: See :class:`~kvbus.client.api.options.TxnOptions`.
+
+        Returns:
+            The revision of the writes, and the values of the keys in ``get``.
+
+        Raises:
+            TxnConflict: A key is not at the expected revision. Nothing was written.
+            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
+            ClientError: The operation failed for another reason.
+        """
+        return cast("TxnReply", self._one(requests.txn(Operation, self._terms, expect, put, delete, get, id, options)))
+
+    @overload
+    def transact(self, fn: Callable[[Transaction], T], *, id: None = None, **options: Unpack[TransactOptions]) -> T: ...
+
+    @overload
+    def transact(self, fn: Callable[[Transaction], T], *, id: Text, **options: Unpack[TransactOptions]) -> T | None: ...
+
+    def transact(
+        self, fn: Callable[[Transaction], T], *, id: Text | None = None, **options: Unpack[TransactOptions]
+    ) -> T | None:
+        """Run ``fn`` as a transaction on keys that share a tag (CP keyspaces only).
+
+        The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
+        again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
+
+        Args:
+            fn: A function that receives a :class:`~kvbus.client.api.transactions.Transaction`.
+            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
+                hour, the writes are applied only once.
+            **options: See :class:`~kvbus.client.api.options.TransactOptions`.
+
+        Returns:
+            The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
+
+        Raises:
+            TxnConflict: Competing writes used up the deadline. Nothing was written.
+            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
+            ClientError: The operation failed for another reason.
+        """
+        loop = TransactLoop(self._caller, id, options)
+        while True:
+            result, error = None, None
+            try:
+                result = fn(Transaction(loop.attempt, self._perform))
+            except Exception as raised:
+                error = raised
+            if iscoroutine(result):
+                result.close()
+                raise TypeError("Client.transact() needs a plain function; use AsyncClient for an async function")
+            if self._perform(loop.finish(error)):
+                return None if loop.is_replayed else result
 
     def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]

@@ -49,6 +49,7 @@ FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
     "rev_base": Feature(settings={"rev_base": range(1 << 62)}),
+    "txn": Feature(operations=_gated_kinds("txn"), is_stored=True),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     WATCH_RELAY: Feature(),
     "placement": Feature(settings={"placement": PLACEMENTS}),

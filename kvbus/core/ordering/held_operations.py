@@ -5,6 +5,9 @@ waits for a quorum, forwards to another node or looks for a leader. Adjacent ope
 they have the same kind and, for writes, the same options.
 Source: PROTOCOL.md, "Request ordering".
 
+A transaction waits as a unit. It joins the queues of all its keys at once, keeps each key that becomes free, and starts
+when it has all of them. Every queue is in order of arrival, so transactions cannot deadlock.
+
 A *call* is one request frame from a client. It holds a single operation or a batch.
 """
 
@@ -17,6 +20,7 @@ from kvbus.core.operations import WRITES
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
 from kvbus.core.tick import Effects
+from kvbus.core.transaction import TransactionCall
 from kvbus.errors import Overloaded
 
 _MAX_CLIENTS = 1024
@@ -48,6 +52,8 @@ class HeldOperations:
         # The arrival time of each waiting operation. Those that arrived after the last step have no time yet.
         self._since: dict[RequestColumns, float] = {}
         self._fresh: list[RequestColumns] = []
+        # The keys for which each waiting transaction is still queued.
+        self._awaited: dict[RequestColumns, dict[bytes, None]] = {}
         self._check_at = inf
 
     def try_start(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
@@ -83,6 +89,10 @@ class HeldOperations:
         """Queue the operations of one call that must wait, and return those that can start."""
         call = columns.calls[0]
         assert call.order is not None
+        if isinstance(call, TransactionCall):
+            call.keys, self._awaited[columns] = call.order.reserve(call.transaction.keys, columns)
+            self._fresh.append(columns)
+            return columns.select(())
         call.is_divided = True
         places: dict[bytes, list[int]] = {}
         for index, key in enumerate(columns.keys):
@@ -143,18 +153,28 @@ class HeldOperations:
             if begun and (part.kind != begun[0].kind or (part.kind in WRITES and options != begun[0].options)):
                 break
             order.begin(key)
+            part.calls[0].keys = [*part.calls[0].keys, key]
+            awaited = self._awaited.get(part)
+            if awaited is not None:
+                del awaited[key]
+                if awaited:
+                    break
+                del self._awaited[part]
             self._since.pop(part, None)
             part.options = options
-            part.calls[0].keys = [*part.calls[0].keys, key]
             size += sum(map(len, filter(None, part.values)))
             begun.append(part)
+            if awaited is not None:
+                break
         return begun
 
     def _reject(self, part: RequestColumns, out: Effects) -> None:
         del self._since[part]
         call = part.calls[0]
         assert call.order is not None
-        call.order.withdraw(part.keys[0], part)
+        # The reply releases the keys that a transaction has already reserved.
+        for key in self._awaited.pop(part, None) or part.keys[:1]:
+            call.order.withdraw(key, part)
         error = Overloaded(
             "the operation waited too long for an earlier one on the same key; nothing was done, so it can be retried",
             details={"retry_after_ms": _RETRY_AFTER_MS},

@@ -20,7 +20,8 @@ class KeyOrder(Generic[Item]):
     ``open`` maps each key with an operation in flight to the kind of that operation. Gets of the same key run
     concurrently, and so do the operations that :meth:`begin` adds.
 
-    Invariant: a key that has a waiting operation also has an operation in flight.
+    Invariant: a key that has a waiting operation also has an operation in flight, or is reserved by a transaction that
+    waits for other keys.
     """
 
     __slots__ = ("_behind", "_beside", "open")
@@ -50,6 +51,18 @@ class KeyOrder(Generic[Item]):
     def wait(self, key: bytes, item: Item) -> None:
         """Add ``item`` to the end of the queue for ``key``."""
         self._behind.setdefault(key, deque()).append(item)
+
+    def reserve(self, keys: Sequence[bytes], item: Item) -> tuple[list[bytes], dict[bytes, None]]:
+        """Reserve the free ones of ``keys`` for ``item``, and queue it for the others. Return both sets of keys."""
+        reserved: list[bytes] = []
+        awaited: dict[bytes, None] = {}
+        for key in keys:
+            if self.try_start(key, item.kind):
+                reserved.append(key)
+            else:
+                self.wait(key, item)
+                awaited[key] = None
+        return reserved, awaited
 
     def finish(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Record that one operation on each of ``keys`` has finished.

@@ -25,10 +25,11 @@ INCREMENT = 0x29
 READ_INDEX = 0x2A
 READ_INDEX_ANSWER = 0x2B
 SET_EXPIRY = 0x2C
+TRANSACTION = 0x2D
 REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
-FORWARD_KINDS = {"incr": INCREMENT, "touch": SET_EXPIRY, "keep_ttl": SET_EXPIRY}
+FORWARD_KINDS = {"incr": INCREMENT, "touch": SET_EXPIRY, "keep_ttl": SET_EXPIRY, "txn": TRANSACTION}
 """The requests that have their own frame kind, because earlier versions would misread them in a FORWARD."""
 
 KNOWS_READ_INDEX = 1
@@ -61,11 +62,13 @@ Answer: TypeAlias = Found | ClientError
 class GroupRequest(NamedTuple):
     """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
 
-    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr`` or ``scan``. A put whose value is None is a delete.
-    ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
+    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr``, ``txn`` or ``scan``. A put whose value is None is a
+    delete. ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
 
     Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
     ids.
+
+    A transaction has the rows that :mod:`kvbus_modes.cp.requests.transactions` describes.
 
     A scan has one key, at which it starts. ``values`` holds the prefix, and ``expected`` holds the key limit as text.
     ``ttl_ms`` is the number of following partitions that the scan may read too. Earlier versions read none of them.

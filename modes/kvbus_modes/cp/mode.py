@@ -21,6 +21,7 @@ from kvbus.core.ordering.duplicate_filter import ForwardFilter
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
+from kvbus.core.transaction import TXN
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError, UnknownKeyspace
 from kvbus.ports.mode import Mode, ModeContext, ReplicaState
@@ -257,7 +258,7 @@ class CpMode(Mode):
             self._reads.serve(peer, head.batch, frame[HEAD_BYTES:], out)
         elif head.kind == frames.READ_INDEX_ANSWER:
             self._reads.handle_response(peer, head, frame[HEAD_BYTES:], now, out)
-        elif head.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY):
+        elif head.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY, frames.TRANSACTION):
             self._serve_forward(peer, head, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif head.kind == frames.FORWARD_ANSWER:
             self._requests.handle_response(peer, head, frame[HEAD_BYTES:], now, self._output, out)
@@ -366,6 +367,8 @@ class CpMode(Mode):
             # The operations were waiting in a batch, or for a local read, when the keyspace was dropped.
             self._calls.answer(columns, 0, begun, [keyspace_dropped(columns.keyspace)] * len(columns.keys), 0, now, out)
             return
+        if columns.kind == TXN:
+            columns = self._calls.reject_misplaced(columns, locator.keyspace, begun, now, out)
         for part, group_request in split_operations(columns, locator, group_of, self._context.limits):
             reply = partial(self._calls.answer, part, group_request.group, begun)
             answers = self._read_stale(group_request, now, out) if columns.options.stale else None

@@ -8,6 +8,9 @@ Version 1 of the format has no times.
 An entry of touches has the same layout, but starts with 3 and has only absent values. It sets the expiry time of each
 key that exists and is at the expected revision, if there is one. The record keeps its value and its revision.
 
+An entry of a transaction whose puts have different expiry times starts with 4. Its writes are unconditional. In place
+of the expected revisions, it has one expiry time (u64) per key. The expiry field of its head holds the earliest one.
+
 A record consists of the revision (u64, little-endian) and the value. The revision is the index of the entry that wrote
 the record. If the revision's top bit is set, the expiry time (u64) precedes the value. A deleted key has no record.
 
@@ -23,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
-from struct import Struct
+from struct import Struct, pack, unpack_from
 from typing import NamedTuple, TypeAlias
 
 from kvbus.core.columns import ABSENT, pack_column, pack_full_column, unpack_column, unpack_full_column
@@ -32,6 +35,7 @@ from kvbus.errors import ClientError, Conflict
 _HEAD = Struct("<BQQ")
 _VERSION = 2
 _TOUCHES = 3
+_OWN_EXPIRIES = 4
 _ABSENT = ABSENT.to_bytes(4, "little")
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
@@ -44,7 +48,10 @@ Outcome: TypeAlias = int | ClientError
 
 
 class Change(NamedTuple):
-    """Writes of different keys that take effect together, as one entry."""
+    """Writes of different keys that take effect together, as one entry.
+
+    If ``expiries`` is not empty, it holds the expiry time of each key, and ``expires_at_ms`` is the earliest of them.
+    """
 
     keys: Sequence[bytes]
     values: Sequence[bytes | None]
@@ -52,6 +59,7 @@ class Change(NamedTuple):
     time_ms: int = 0
     expires_at_ms: int = 0
     is_touch: bool = False
+    expiries: Sequence[int] = ()
 
     @property
     def is_unconditional(self) -> bool:
@@ -59,6 +67,10 @@ class Change(NamedTuple):
         return not self.is_touch and self.expected.count(None) == len(self.expected)
 
     def encode(self) -> bytes:
+        if self.expiries:
+            head = _HEAD.pack(_OWN_EXPIRIES, self.time_ms, self.expires_at_ms)
+            expiries = pack(f"<{len(self.keys)}Q", *self.expiries)
+            return head + pack_full_column(self.keys) + pack_column(self.values) + expiries
         head = _HEAD.pack(_TOUCHES if self.is_touch else _VERSION, self.time_ms, self.expires_at_ms)
         return head + pack_full_column(self.keys) + pack_column(self.values) + pack_column(self.expected)
 
@@ -71,11 +83,14 @@ def decode(entry: bytes) -> Change:
     """
     if not entry:
         return Change((), (), ())
-    if entry[0] not in (1, _VERSION, _TOUCHES):
-        raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 3")
+    if entry[0] not in (1, _VERSION, _TOUCHES, _OWN_EXPIRIES):
+        raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 4")
     _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] > 1 else (1, 0, 0)
     keys, end = unpack_full_column(entry, _HEAD.size if entry[0] > 1 else 1)
     values, end = unpack_column(entry, end)
+    if entry[0] == _OWN_EXPIRIES:
+        expiries = unpack_from(f"<{len(keys)}Q", entry, end)
+        return Change(keys, values, [None] * len(keys), time_ms, expires_at_ms, False, expiries)
     is_blind = entry[end + 4 :] == _ABSENT * len(keys)
     expected: Sequence[bytes | None] = [None] * len(keys) if is_blind else unpack_column(entry, end)[0]
     return Change(keys, values, expected, time_ms, expires_at_ms, entry[0] == _TOUCHES)
@@ -148,6 +163,11 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
     for index, change in enumerate(changes, first):
         if change.expires_at_ms:
             expires_at_ms = min(expires_at_ms, change.expires_at_ms)
+        if change.expiries:
+            for key, value, expiry in zip(change.keys, change.values, change.expiries, strict=True):
+                records[key] = b"" if value is None else _record(index, value, expiry)
+            outcomes.append([index] * len(change.keys))
+            continue
         if not guarded or change.is_unconditional:
             head = _record(index, b"", change.expires_at_ms)
             for key, value in zip(change.keys, change.values, strict=True):

@@ -15,10 +15,12 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
+from kvbus.core.transaction import TXN, TransactionCall
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, Conflict
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
+from kvbus_modes.cp.requests import transactions
 from kvbus_modes.cp.requests.revisions import answer_with_base, expected_indexes, found_with_base
 
 MODE = "cp"
@@ -29,6 +31,7 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "cas": frozenset({"rev", "ttl_ms", "keep_ttl", "receipt"}),
     "touch": frozenset({"rev", "ttl_ms", "receipt"}),
     "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
+    TXN: frozenset({"expect", "put", "delete", "get", "once", "ttl_ms"}),
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
 }
@@ -44,6 +47,9 @@ def split_operations(
     Repeated writes to a key go into separate requests, because a log entry can write a key only once. The requests
     preserve the order of the writes to each key.
     """
+    if columns.kind == TXN:
+        yield from _transactions(columns, locator, group_of)
+        return
     engine_keys = locator.engine_keys(columns.keys)
     if columns.kind == "incr":
         yield from _increments(columns, engine_keys, locator, group_of)
@@ -106,6 +112,18 @@ def _increments(
         )
 
 
+def _transactions(
+    columns: RequestColumns, locator: Locator, group_of: Sequence[int]
+) -> Iterator[tuple[RequestColumns, GroupRequest]]:
+    """Make one request of each transaction."""
+    keyspace, deadline_ms = locator.keyspace, int(columns.options.deadline_ms * DEADLINE_SHARE)
+    for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
+        engine_keys = locator.engine_keys(call.transaction.keys)
+        keys, values, expected = transactions.request_rows(call.transaction, keyspace, engine_keys)
+        group = group_of[partition_of_key(keys[0])]
+        yield columns.select([at]), GroupRequest(TXN, keyspace.space, group, keys, values, expected, deadline_ms)
+
+
 class Calls:
     """Completes client operations. ``pending`` counts all operations in flight, and ``puts_in_flight`` the puts."""
 
@@ -130,7 +148,7 @@ class Calls:
         found = cast("Sequence[Answer]", answers)
         if columns.kind == "put":
             self.puts_in_flight -= len(found)
-        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in ("incr", "touch"))
+        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in ("incr", "touch", TXN))
         if is_plain and {*map(type, found)} == {tuple}:
             self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)
             return
@@ -138,6 +156,9 @@ class Calls:
         receipt = self._receipt(group, found, term) if columns.options.receipt else None
         if base := self._rev_base(columns):
             found = [answer_with_base(answer, base) for answer in found]
+        if columns.kind == TXN:
+            self._answer_transactions(columns, found, now - begun, out)
+            return
         is_read, done = columns.kind == "get", 0
         for call, slot, answer in zip(columns.calls, columns.slots, found, strict=True):
             if columns.kind == "touch" and (isinstance(answer, Conflict) or not isinstance(answer, ClientError)):
@@ -151,19 +172,43 @@ class Calls:
                     self._metrics.quorum_failed(answer.code, 1)
             else:
                 done += 1
+                revision: int | None = answer[0]
                 values = answer[1]
                 if columns.kind == "incr":
-                    call.fields = {"number": int(values[0])}
+                    call.fields, revision = {"number": int(values[0])}, revision or None
                 elif columns.options.with_ttl:
                     call.note_lives(slot, [int.from_bytes(ttl, "little") or None for ttl in values[1:]])
                     values = values[:1]
-                is_complete = call.settle(slot, answer[0], values if is_read else None)
+                is_complete = call.settle(slot, revision, values if is_read else None)
             if receipt is not None:
                 call.note_receipt(receipt)
             if is_complete:
                 out.reply(call)
         if done:
             self._metrics.requests(columns.kind, MODE, "ok").observe(now - begun, done)
+
+    def reject_misplaced(
+        self, columns: RequestColumns, keyspace: Keyspace, begun: float, now: float, out: Effects
+    ) -> RequestColumns:
+        """Fail the transactions whose keys do not share a tag, and return the others."""
+        valid: list[int] = []
+        for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
+            if (error := transactions.placement_error(call.transaction, keyspace)) is None:
+                valid.append(at)
+            else:
+                self.answer(columns.select([at]), 0, begun, [error], 0, now, out)
+        return columns.select(valid)
+
+    def _answer_transactions(
+        self, columns: RequestColumns, answers: Sequence[Answer], seconds: float, out: Effects
+    ) -> None:
+        """Complete one transaction with the results of its rows, or several transactions with the same error."""
+        for call in cast("list[TransactionCall]", columns.calls):
+            code = transactions.settle(call, answers)
+            self._metrics.requests(TXN, MODE, code).observe(seconds)
+            if code in ("no_quorum", "timeout"):
+                self._metrics.quorum_failed(code, 1)
+            out.reply(call)
 
     def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
         """Complete operations that need only a revision and, for a get, the values."""

@@ -23,7 +23,7 @@ from struct import pack
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import BadRequest, ClientError, CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus_modes.cp.frames import GroupRequest
+from kvbus_modes.cp.frames import Answer, Found, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
 
 Find = Callable[[Sequence[bytes]], Sequence[bytes | None]]
@@ -64,13 +64,11 @@ def increments(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> tu
     """Return one entry for all increments of one key, and the result of each increment."""
     key = request.keys[0]
     receipts = [
-        [] if increment_id is None else _receipts(key, increment_id, time_ms) for increment_id in request.expected
+        [] if increment_id is None else receipt_keys(key, increment_id, time_ms) for increment_id in request.expected
     ]
     names = [name for each in receipts for name in each]
     record, *stored_receipts = ahead.find([key, *names])
-    known = {
-        name: read_record(found, _BEFORE_ANY_EXPIRY_MS)[1] for name, found in zip(names, stored_receipts, strict=True)
-    }
+    known = {name: read_receipt(found)[1] for name, found in zip(names, stored_receipts, strict=True)}
     revision, values = read_record(record, time_ms)
     numbers: Numbers = []
     written: dict[bytes, bytes] = {}
@@ -89,6 +87,19 @@ def increments(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> tu
     if record and revision:
         expires_at_ms = expiry_of(record)
     return Change([*written], [*written.values()], [None] * len(written), time_ms, expires_at_ms), numbers
+
+
+def increment_answers(change: Change, numbers: Numbers, index: int) -> list[Answer]:
+    """Return the results of the increments whose entry ``change`` has the log index ``index``.
+
+    Only the increment that returns the stored value gets the entry's revision, and the others get 0. Otherwise a
+    ``cas`` with the revision of an earlier increment would overwrite the later ones.
+    """
+    last = max((at for at, number in enumerate(numbers) if change.values and number == change.values[0]), default=None)
+    return [
+        number if isinstance(number, ClientError) else (index if last in (at, None) else 0, [number])
+        for at, number in enumerate(numbers)
+    ]
 
 
 class Receipts:
@@ -120,9 +131,17 @@ class Receipts:
         return group, keys
 
 
-def _receipts(key: bytes, increment_id: bytes, time_ms: int) -> list[bytes]:
-    """Return the key for an increment's receipt, followed by the other keys at which a receipt may already exist."""
-    digest = blake2b(pack("<I", len(key)) + key + increment_id, digest_size=16).digest()
+def read_receipt(record: bytes | None) -> Found:
+    """Return a receipt's revision and values, regardless of its expiry time."""
+    return read_record(record, _BEFORE_ANY_EXPIRY_MS)
+
+
+def receipt_keys(key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
+    """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
+
+    ``key`` is the engine key of a counter, or only the head of an engine key for a transaction.
+    """
+    digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
     head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS
     # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
     return [head + pack(">I", each) + digest for each in (hour, hour - 1, hour + 1)]

@@ -48,8 +48,8 @@ class Request:
         self.reply = reply
         self.is_from_peer = is_from_peer
         self.phase = Phase.WAITING
-        # Precomputed results, which are returned if the request's entry is applied. They are set for increments, and
-        # for a read that waits for the removal of expired records.
+        # Precomputed results, which are returned if the request's entry is applied. They are set for increments, for
+        # transactions, and for a read that waits for the removal of expired records.
         self.answers: list[Answer] | None = None
         self.peer: NodeIndex | None = None
         self.refused = 0

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvbus.consensus.log import GroupLog
-from kvbus.errors import ClientError
+from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
-from kvbus_modes.cp.requests.counters import PendingRecords, increments
+from kvbus_modes.cp.requests.counters import PendingRecords, increment_answers, increments
 from kvbus_modes.cp.requests.pending import Request
+from kvbus_modes.cp.requests.transactions import evaluate
 
 _SHARED_BYTES = 1 << 20
 """The maximum total size of the keys and values in an entry that combines several requests."""
@@ -32,10 +33,12 @@ class Proposal:
 def build_proposals(
     requests: Sequence[Request], log: GroupLog, engine: Engine, time_ms: int
 ) -> tuple[list[bytes], list[Proposal]]:
-    """Return the entries to append to ``log`` and a proposal for each. This also sets the ``answers`` of increments.
+    """Return the entries to append to ``log`` and a proposal for each.
+
+    This also sets the ``answers`` of increments and transactions.
 
     Raises:
-        CorruptionError: The record of a counter, or of a key that keeps its expiry time, is corrupt.
+        CorruptionError: A record that determines the content of an entry is corrupt.
     """
     if (shared := _combine(requests, time_ms)) is not None:
         return [shared.encode()], [Proposal(log.term, requests, shared.is_unconditional)]
@@ -51,9 +54,11 @@ def build_proposals(
             )
             if request.asked.kind == "keep_ttl":
                 change = _keeping_expiry(request.asked, ahead, time_ms)
+            elif request.asked.kind == TXN:
+                change, request.answers = evaluate(request.asked, ahead, index, time_ms)
             else:
                 change, numbers = increments(request.asked, ahead, time_ms)
-                request.answers = [each if isinstance(each, ClientError) else (index, [each]) for each in numbers]
+                request.answers = increment_answers(change, numbers, index)
         entries.append(change.encode())
         if ahead is not None:
             ahead.add(entries[-1:])

@@ -1,0 +1,119 @@
+"""The ``kvbus txn`` command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from os import fsencode
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.connection import connected
+from kvbus.cli.options import (
+    DEFAULT_DEADLINE_MS,
+    ConnectOption,
+    DeadlineOption,
+    FolderOption,
+    KeyspaceOption,
+    OutputOption,
+    TtlOption,
+)
+from kvbus.cli.output import Output, bytes_for_json, print_json, readable, report_errors, say, table
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import Conflict
+
+if TYPE_CHECKING:
+    from kvbus.client import GetReply
+
+Texts = list[str] | None
+
+
+def txn(
+    expect: Annotated[
+        Texts, typer.Option("--expect", metavar="KEY=REV", help="Require this revision. 0 requires an absent key.")
+    ] = None,
+    put: Annotated[
+        Texts, typer.Option("--put", metavar="KEY=VALUE", help="Write a value. The key ends at the first =.")
+    ] = None,
+    delete: Annotated[Texts, typer.Option("--delete", metavar="KEY", help="Delete a key.")] = None,
+    get: Annotated[Texts, typer.Option("--get", metavar="KEY", help="Read a key as it was before the writes.")] = None,
+    key_ttl: Annotated[
+        Texts, typer.Option("--key-ttl-ms", metavar="KEY=MS", help="The TTL of one --put, instead of --ttl-ms.")
+    ] = None,
+    ttl_ms: TtlOption = None,
+    once: Annotated[
+        str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
+    ] = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Atomically check revisions, and read and write several keys.
+
+    This command requires a CP keyspace, and all keys must have the same hash tag. You can repeat --expect, --put,
+    --delete, --get and --key-ttl-ms. If a key is not at its expected revision, nothing is written.
+    """
+    from kvbus.client import TxnConflict
+
+    revisions, ttls = _numbers(expect, "--expect", "KEY=REV"), _numbers(key_ttl, "--key-ttl-ms", "KEY=MS")
+    values = _values(put)
+    if unwritten := [key for key in ttls if key not in values]:
+        raise typer.BadParameter(f"add a --put for {readable(unwritten[0])}", param_hint="--key-ttl-ms")
+    puts = {key: (value, ttls.get(key, ttl_ms)) for key, value in values.items()}
+    reads, deletes = [fsencode(key) for key in get or ()], [fsencode(key) for key in delete or ()]
+    with report_errors(output), connected(folder, connect, ks) as link:
+        try:
+            reply = link.client.txn(
+                expect=revisions,
+                put=puts,
+                delete=deletes,
+                get=reads,
+                id=None if once is None else fsencode(once),
+                deadline_ms=deadline_ms,
+            )
+        except TxnConflict as error:
+            raise Conflict(error.message, details={"current": _as_json(error.current.items())}) from None
+    found = list(zip(reads, reply.reads, strict=True))
+    if output is Output.JSON:
+        print_json({"rev": reply.rev, "replayed": reply.replayed, "reads": _as_json(found)})
+        return
+    if found:
+        rows = [
+            [readable(key), "(absent)" if each.value is None else readable(each.value), f"{each.rev}"]
+            for key, each in found
+        ]
+        table(["key", "value", "rev"], rows, cut=["key", "value"])
+    if reply.rev is not None:
+        say(f"{'already committed with this id' if reply.replayed else 'committed'}   rev {reply.rev}")
+    elif not found:
+        say("all keys are at their expected revisions")
+
+
+def _values(arguments: Texts) -> dict[bytes, bytes]:
+    parts = [fsencode(argument).partition(b"=") for argument in arguments or ()]
+    if not all(separator for _, separator, _ in parts):
+        raise typer.BadParameter("must have the form KEY=VALUE", param_hint="--put")
+    return _by_key(parts, "--put")
+
+
+def _numbers(arguments: Texts, option: str, form: str) -> dict[bytes, int]:
+    parts = [fsencode(argument).rpartition(b"=") for argument in arguments or ()]
+    if not all(separator and number.isdigit() for _, separator, number in parts):
+        raise typer.BadParameter(f"must have the form {form}, with a whole number after the =", param_hint=option)
+    return {key: int(number) for key, number in _by_key(parts, option).items()}
+
+
+def _by_key(parts: list[tuple[bytes, bytes, bytes]], option: str) -> dict[bytes, bytes]:
+    found = {key: text for key, _, text in parts}
+    if len(found) < len(parts):
+        raise typer.BadParameter("name each key only once", param_hint=option)
+    return found
+
+
+def _as_json(replies: Iterable[tuple[bytes, GetReply]]) -> list[dict[str, object]]:
+    return [
+        {"key": bytes_for_json(key), "values": [bytes_for_json(value) for value in reply.values], "rev": reply.rev}
+        for key, reply in replies
+    ]

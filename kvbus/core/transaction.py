@@ -1,0 +1,50 @@
+"""A transaction as a mode receives it. Source: PROTOCOL.md, "Transactions"."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from kvbus.core.request import Call, ClientOrigin, PeerOrigin
+
+TXN = "txn"
+MAX_KEYS = 1024
+MAX_BYTES = 1 << 20
+"""The limit for the keys and values in a request, and separately for the values that it reads."""
+
+
+class Write(NamedTuple):
+    """A put, or a delete if ``value`` is None. A ``ttl_ms`` of 0 means that the value never expires."""
+
+    value: bytes | None
+    ttl_ms: int = 0
+
+
+class Transaction(NamedTuple):
+    """The conditions, writes and reads of one ``txn`` request.
+
+    Attributes:
+        keys: Every key that the transaction names, once.
+        expected: The revision that each key must have. 0 means that the key must not exist.
+        writes: The writes, which are applied only if all conditions hold.
+        reads: The keys whose values are returned, as they were before the writes.
+        once: The idempotency id.
+    """
+
+    keys: list[bytes]
+    expected: Mapping[bytes, int]
+    writes: Mapping[bytes, Write]
+    reads: Sequence[bytes]
+    once: bytes | None
+
+
+class TransactionCall(Call):
+    """The call of a transaction. It counts as one operation, which ``RequestColumns`` lists under its first key."""
+
+    __slots__ = ("transaction",)
+
+    def __init__(
+        self, origin: ClientOrigin | PeerOrigin, id: int | bytes, token_name: str, transaction: Transaction
+    ) -> None:
+        super().__init__(origin, id, TXN, TXN, 1, False, token_name)
+        self.transaction = transaction

@@ -1,0 +1,75 @@
+"""Validation of the fields of a ``txn`` request. Source: PROTOCOL.md, "Transactions"."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import cast
+
+from kvbus.core.transaction import MAX_BYTES, MAX_KEYS, Transaction, Write
+from kvbus.errors import BadRequest, TooLarge
+from kvbus.ports.mode import Limits
+from kvbus.wire import request_fields
+from kvbus.wire.request_options import MAX_TTL_MS
+
+_SPLIT_ADVICE = "split it into smaller transactions"
+
+
+def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: Limits) -> Transaction:
+    """Parse a transaction. ``ttl_ms`` applies to the puts that have no TTL of their own.
+
+    Raises:
+        ClientError: The transaction is malformed or too large.
+    """
+    conditions = [_condition(item, limits) for item in _array(fields, "expect")]
+    writes = [_put(item, ttl_ms, limits) for item in _array(fields, "put")]
+    writes += [(request_fields.key(item, limits), Write(None)) for item in _array(fields, "delete")]
+    reads = [request_fields.key(item, limits) for item in _array(fields, "get")]
+    expected, written = dict(conditions), dict(writes)
+    if len(written) < len(writes):
+        raise BadRequest("a transaction can write a key only once; name it once, in either put or delete")
+    if len(expected) < len(conditions) or len(set(reads)) < len(reads):
+        raise BadRequest("a key appears twice in expect or in get; name it once")
+    keys = list(dict.fromkeys([*expected, *written, *reads]))
+    if not keys:
+        raise BadRequest("a transaction needs at least one key in expect, put, delete or get")
+    if len(keys) > MAX_KEYS:
+        raise _too_many_keys(len(keys))
+    size = sum(map(len, keys)) + sum(len(write.value or b"") for _, write in writes)
+    if size > MAX_BYTES:
+        raise TooLarge(
+            f"a transaction may have {MAX_BYTES} bytes of keys and values, this one has {size}; {_SPLIT_ADVICE}"
+        )
+    return Transaction(keys, expected, written, reads, request_fields.once(fields, "a transaction"))
+
+
+def _array(fields: Mapping[str, object], name: str) -> list[object]:
+    found = fields.get(name)
+    if found is None:
+        return []
+    if type(found) is not list:
+        raise BadRequest(f"{name} must be an array")
+    items = cast("list[object]", found)
+    if len(items) > MAX_KEYS:
+        raise _too_many_keys(len(items))
+    return items
+
+
+def _too_many_keys(count: int) -> TooLarge:
+    return TooLarge(f"a transaction may have {MAX_KEYS} keys, this one has {count}; {_SPLIT_ADVICE}")
+
+
+def _condition(item: object, limits: Limits) -> tuple[bytes, int]:
+    pair = cast("list[object]", item) if type(item) is list else []
+    revision = pair[1] if len(pair) == 2 else None
+    if type(revision) is not int or not 0 <= revision <= request_fields.MAX_REVISION:
+        raise BadRequest("an item of expect must be [key, rev], with rev from an earlier reply or 0 for an absent key")
+    return request_fields.key(pair[0], limits), revision
+
+
+def _put(item: object, ttl_ms: int | None, limits: Limits) -> tuple[bytes, Write]:
+    parts = cast("list[object]", item) if type(item) is list else []
+    if len(parts) not in (2, 3):
+        raise BadRequest("an item of put must be [key, value] or [key, value, ttl_ms]")
+    if len(parts) == 3:
+        ttl_ms = request_fields.uint({"ttl_ms": parts[2]}, "ttl_ms", 1, MAX_TTL_MS)
+    return request_fields.key(parts[0], limits), Write(request_fields.value(parts[1], limits), ttl_ms or 0)

@@ -1,0 +1,31 @@
+"""``AsyncClient.transact`` awaits its function, and runs it again after a conflict."""
+
+import asyncio
+
+from kvbus import AsyncClient
+from kvbus.client.replies import outcomes
+from tests.fake_node import FakeNode, FakeStore
+
+
+def test_an_async_function_runs_again_after_a_conflict(monkeypatch):
+    conflict = {"ok": False, "error": {"code": "conflict", "message": "changed", "definite": True}}
+    replies = [{"ok": True, "values": [b"1"], "rev": 5}, conflict, {"ok": True, "values": [b"2"], "rev": 6}]
+    replies.append({"ok": True, "values": [], "revs": [], "rev": 7})
+    sent = []
+
+    async def answer(operations, has_turn):
+        sent.append(dict(operations[0].terms.options))
+        return outcomes(operations[0].kind, 1, False, replies.pop(0))
+
+    async def append(t):
+        t.put("k", await t.get("k") + b"0")
+        return await t.get("k")
+
+    async def run(address):
+        async with AsyncClient([address]) as client:
+            monkeypatch.setattr(client, "_gather", answer)
+            return await client.transact(append)
+
+    with FakeNode(FakeStore()) as node:
+        assert asyncio.run(run(node.address)) == b"20"
+    assert sent[-1] == {"expect": ((b"k", 6),), "put": ((b"k", b"20", None),)}
