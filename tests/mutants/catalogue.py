@@ -15,6 +15,7 @@ from tests.mutants import (
     storage,
     strangers,
     swarm,
+    transactions,
     watching,
 )
 
@@ -28,4 +29,5 @@ CATALOGUE = [
     *watching.MUTANTS,
     *slow_disks.MUTANTS,
     *swarm.MUTANTS,
+    *transactions.MUTANTS,
 ]

@@ -47,12 +47,18 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
     faults += _draw_backups(seed, seconds, faults)
+    # The bank has its own random stream too.
+    if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
+        plan = replace(plan, workloads=(*plan.workloads, "bank"))
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
 def _draw_workloads(rng: Random) -> tuple[str, ...]:
-    """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen."""
-    chosen = tuple(name for name in WORKLOADS if name != "touches" and rng.random() < 0.5)
+    """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen.
+
+    The bank is drawn separately.
+    """
+    chosen = tuple(name for name in WORKLOADS if name not in ("touches", "bank") and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 
 

@@ -21,6 +21,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.plan import Plan
 from kvbus.torture.swarm.backups import Backups
+from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
@@ -118,6 +119,7 @@ class SwarmScenario:
             world, Random(f"backup {plan.seed}"), lambda: [each.session for each in self._workloads]
         )
         self._has_backups = any(fault.kind == "backup" for fault in plan.faults)
+        self._bank: Bank | None = None
         self._end = 0.0
         self._stuck = ""
 
@@ -132,7 +134,11 @@ class SwarmScenario:
         self._connect()
         if not self._recover("at the first start"):
             return
+        if "bank" in plan.workloads and not self._open_bank():
+            return
         self._end = timeline.now + plan.seconds
+        if self._bank is not None:
+            self._bank.start(self._end)
         for name, mode in plan.keyspaces().items():
             self._add_workload(name, mode)
         if "watches" in plan.workloads:
@@ -169,6 +175,8 @@ class SwarmScenario:
             workload.read_all()
         if self._scratch is not None:
             self._scratch.read_all()
+        if self._bank is not None:
+            self._bank.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         # The watcher keeps sending requests. Stop between two of them, so that no node has an operation in flight.
         timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
@@ -184,14 +192,14 @@ class SwarmScenario:
         ]
         if self._stuck or not verdicts[-1].passed:
             return tuple(verdicts)
-        was_corrupted = any(fault.kind == "corrupt_table" for fault in self._plan.faults)
         verdicts += [
-            invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *["corrupt"] * was_corrupted)),
+            invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *self._errors_of_corruption())),
             _final_reads(operations),
             invariants.settled(self._world),
             *self._convergence(),
             self._replicated(),
             *([self._scratch.verdict()] if self._scratch is not None else []),
+            *([self._bank.verdict()] if self._bank is not None else []),
         ]
         clocks_are_right = not any(fault.kind.endswith("_clock") for fault in self._plan.faults)
         for workload in self._workloads:
@@ -213,6 +221,16 @@ class SwarmScenario:
         for name in self._world.members():
             if name not in self._clients:
                 self._clients[name] = self._world.open_plain_client(name)
+
+    def _open_bank(self) -> bool:
+        """Add the bank's keyspace before the faults begin, and return whether the cluster is stable afterwards."""
+        self._world.change_members("admin.keyspace", {"name": BANK_KEYSPACE, "mode": "cp", "placement": "tags"})
+        self._operator.modes[BANK_KEYSPACE] = ["cp"]
+        self._bank = Bank(self._plan, self._world, self._clients, (*_EXPECTED_ERRORS, *self._errors_of_corruption()))
+        return self._recover("after the bank's keyspace was added")
+
+    def _errors_of_corruption(self) -> list[str]:
+        return ["corrupt"] if any(fault.kind == "corrupt_table" for fault in self._plan.faults) else []
 
     def _add_workload(self, keyspace: str, mode: str) -> None:
         workload = _Workload(self._plan, self._world, self._clients, keyspace, mode)

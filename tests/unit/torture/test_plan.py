@@ -56,7 +56,7 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"faults": [{"at": 1}]}, 'needs a "kind"'),
         ({"theme": "swarm", "faults": [{"at": 1, "kind": "add_keyspace", "keyspace": "a", "mode": "zz"}]}, "ap, cp"),
         ({"spare_nodes": 1}, 'spare_nodes needs "theme": "swarm"'),
-        ({"theme": "swarm", "workloads": ["bank"]}, "workloads"),
+        ({"theme": "swarm", "workloads": ["casino"]}, "workloads"),
         ({"theme": "swarm", "mode": "other"}, "mode of a swarm plan"),
         ({"theme": "swarm", "layout": "east=2"}, "does not have 5 nodes"),
     ],

@@ -1,0 +1,50 @@
+"""Mutants of transactions, which the bank workload must detect."""
+
+from __future__ import annotations
+
+from kvbus.torture.plan import SWARM
+from kvbus_modes.cp.requests import counters, transactions
+from kvbus_modes.cp.requests.dispatch import Requests
+from tests.mutants.planting import Mutant, replace_function, replace_method
+
+
+def evaluates_applied_records() -> None:
+    """The leader evaluates a transaction against the applied records, and ignores the entries that precede it."""
+    original = transactions.evaluate
+
+    def evaluate(request, ahead, index, time_ms):
+        return original(request, counters.PendingRecords([], index, ahead._find), index, time_ms)
+
+    replace_function(original, evaluate)
+
+
+def replies_before_the_commit() -> None:
+    """The leader replies to a transaction as soon as it has appended the entry."""
+    original = Requests._append
+
+    def append(self, group, requests, now, output, out):
+        original(self, group, requests, now, output, out)
+        for request in requests:
+            if request.asked.kind == "txn" and request.answers and request.number in self.in_flight:
+                self._complete(request, request.answers, group.log.term, now, out)
+
+    replace_method(Requests, "_append", append)
+
+
+def ignores_the_id() -> None:
+    """A node drops the id of a transaction, so a retry is applied a second time."""
+    original = transactions.request_rows
+    replace_function(original, lambda transaction, *rest: original(transaction._replace(once=None), *rest))
+
+
+MUTANTS = [
+    Mutant(
+        "txn-ignores-pending", "a transaction ignores entries that are not applied yet", evaluates_applied_records,
+        by=("bank",), theme=SWARM,
+    ),
+    Mutant(
+        "txn-replies-early", "a transaction is answered before its entry commits", replies_before_the_commit,
+        test="tests/sim/test_bank.py::test_isolated_leaders_lose_no_transfer",
+    ),
+    Mutant("txn-id-ignored", "a retried transaction is applied again", ignores_the_id, by=("bank",), theme=SWARM),
+]  # fmt: skip
