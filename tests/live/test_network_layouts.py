@@ -51,6 +51,20 @@ async def check_incr(client, key):
     assert await done(client.incr(key, 3, keyspace="bank")) == 3
 
 
+async def check_txn(client, key):
+    reply = await done(client.txn(expect={key: 0}, put={key: "v"}, keyspace="bank"))
+    assert (await done(client.get(key, keyspace="bank"))).rev == reply.rev
+
+
+async def check_transact(client, key):
+    async def write_async(transaction):
+        transaction.put(key, "v")
+
+    write = write_async if isinstance(client, AsyncClient) else lambda transaction: transaction.put(key, "v")
+    await done(client.transact(write, keyspace="bank"))
+    assert (await done(client.get(key, keyspace="bank"))).value == b"v"
+
+
 async def check_batches(client, key):
     await done(client.put_many({key: "v"}, raise_on_error=True))
     assert (await done(client.get_many([key])))[0].value == b"v"
@@ -110,6 +124,8 @@ CHECKS = {
     "delete": check_delete,
     "cas": check_cas,
     "incr": check_incr,
+    "txn": check_txn,
+    "transact": check_transact,
     **dict.fromkeys(("put_many", "get_many", "delete_many"), check_batches),
     "modify": check_modify,
     "touch": check_touch,
