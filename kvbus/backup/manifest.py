@@ -31,6 +31,7 @@ class KeyspaceBackup:
     """
 
     mode: str
+    placement: str = "keys"
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool
@@ -109,6 +110,7 @@ def backup_name(unix_ms: int) -> str:
 def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
     return KeyspaceBackup(
         mode=fields["mode"],
+        placement=fields.get("placement", "keys"),
         settings=fields["settings"],
         max_rev=fields["max_rev"],
         is_degraded=fields["is_degraded"],

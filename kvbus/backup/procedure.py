@@ -314,6 +314,7 @@ class Backup:
         parts = [exported[partition] for partition in sorted(exported)]
         return KeyspaceBackup(
             mode=keyspace["mode"],
+            placement=keyspace.get("placement", "keys"),
             settings=keyspace["settings"],
             max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
             is_degraded=any(part.is_stale for part in parts),

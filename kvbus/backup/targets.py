@@ -39,7 +39,7 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
     """Check that the cluster can take the keyspaces.
 
     Raises:
-        BadRequest: A keyspace exists in another mode.
+        BadRequest: A keyspace exists in another mode, or its placement separates keys that belong together.
         NoQuorum: A member that must learn a new ``rev_base`` does not respond.
     """
     if not found.replies:
@@ -50,6 +50,13 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
             raise BadRequest(
                 f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
                 f"restore it with --ks {source} --into NAME, or create the cluster with that mode"
+            )
+        placement = backup.placement if existing is None else existing.get("placement", "keys")
+        if backup.placement != "keys" and placement not in (backup.placement, "one"):
+            raise BadRequest(
+                f"keyspace {name} has placement {placement}, but {source} in the backup has placement "
+                f"{backup.placement}, which its transactions and ordered scans need; restore it with --ks {source} "
+                "--into NAME, or create the cluster with that placement"
             )
         if found.errors and _uses_rev_base(backup.mode, found):
             raise NoQuorum(
@@ -70,6 +77,8 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
     for name, _, backup in targets:
         existing = found.keyspaces.get(name)
         fields: dict[str, object] = {"mode": backup.mode, **backup.settings} if existing is None else {}
+        if existing is None and backup.placement != "keys":
+            fields["placement"] = backup.placement
         bases[name] = 0
         if _uses_rev_base(backup.mode, found):
             highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])

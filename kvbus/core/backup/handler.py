@@ -99,6 +99,7 @@ class Exports:
         settings = {name: getattr(keyspace, name) for name in self._capabilities[keyspace.mode].settings}
         return {
             "mode": keyspace.mode,
+            "placement": keyspace.placement,
             "settings": settings,
             "generation": keyspace.generation,
             "rev_base": keyspace.rev_base,

@@ -352,8 +352,7 @@ class Snapshots:
         engine = self._engine
         for head in self.key_prefixes(number):
             if next(islice(iterate(engine, head, head + AFTER_ALL), _MAX_PURGED_KEYS, None), None) is not None:
-                # See drop_unread for the reason why no write may be queued.
-                if engine.applied_lsn > engine.durable_lsn:
+                if not may_drop_range(engine):
                     return False
                 engine.drop_range(head, after_partition(head))
         return True

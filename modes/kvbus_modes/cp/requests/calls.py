@@ -120,6 +120,8 @@ def _transactions(
     for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
         engine_keys = locator.engine_keys(call.transaction.keys)
         keys, values, expected = transactions.request_rows(call.transaction, keyspace, engine_keys)
+        if keyspace.rev_base:
+            expected = expected_indexes(expected, keyspace.rev_base)
         group = group_of[partition_of_key(keys[0])]
         yield columns.select([at]), GroupRequest(TXN, keyspace.space, group, keys, values, expected, deadline_ms)
 
