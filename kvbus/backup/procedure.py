@@ -1,7 +1,10 @@
-"""The backup procedure, which pins snapshots on the nodes and pulls their pages. Source: PROTOCOL.md, "Backups".
+"""The backup procedure, which takes snapshots on the nodes and downloads them. Source: PROTOCOL.md, "Backups".
 
-All keyspaces with Raft groups are pinned together, and a failure restarts all of them. Every other keyspace is backed
-up on its own, and a failure restarts only the partitions that were not finished.
+A *pin* is a snapshot that a node keeps until the backup releases it. A *page* is a batch of keys from one partition of
+a pin. A *survey* asks all members which keyspaces exist and which partitions they can export.
+
+All keyspaces that use Raft groups are pinned together, so a failure restarts the backup of all these keyspaces. Every
+other keyspace is backed up separately, and a failure restarts only its unfinished partitions.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ _RETRY_SECONDS = 1.0
 _ATTEMPTS = 3
 """The number of failed attempts at a snapshot of the Raft groups after which the backup fails."""
 _ROUNDS = 8
-"""The number of rounds without progress after which the backup fails. They leave time for an election or a restart."""
+"""The backup fails after this many rounds without progress, which is long enough for an election or a restart."""
 _PAUSE_DEADLINE_MS, _UNPIN_DEADLINE_MS, _DEADLINE_MS = 1000, 1000, 10_000
 
 
@@ -32,8 +35,9 @@ class BackupOptions:
     Attributes:
         run_id: Random bytes that distinguish this backup's pins from those of other backups.
         keyspaces: The keyspaces to back up. If there are none, all keyspaces are backed up.
-        each_group: Whether each Raft group is captured at its own point in time, without a pause.
-        allows_stale: Whether a single owner of a partition is enough in a mode without Raft groups.
+        each_group: Whether each Raft group is captured at its own point in time, so that no group is paused.
+        allows_stale: Whether a partition may be copied from one owner that may lack acknowledged writes. This does
+            not apply to keyspaces with Raft groups.
     """
 
     run_id: bytes
@@ -43,7 +47,7 @@ class BackupOptions:
 
 
 class _Pinned(NamedTuple):
-    """A node's snapshot. ``failure`` explains why it lacks some of the requested partitions."""
+    """A node's snapshot. If it lacks some of the requested partitions, ``failure`` gives the reason."""
 
     node: str
     pin: bytes
@@ -91,7 +95,7 @@ class Backup:
         return {name: self._entry(self._keyspaces[name], self._exported[name]) for name in sorted(self._exported)}
 
     def _survey_until(self, is_enough: Callable[[Survey], bool]) -> Procedure[Survey]:
-        """Return the first survey that is enough, or the last one if there is none."""
+        """Repeat the survey until ``is_enough`` accepts it or the rounds are used up. Return the last survey."""
         found = yield from survey()
         for _ in range(_ROUNDS):
             if is_enough(found):
@@ -115,7 +119,10 @@ class Backup:
         return found
 
     def _back_up_missing(self, found: Survey) -> Procedure[None]:
-        """Back up the selected keyspaces that the backup lacks. A keyspace with Raft groups restarts all of those."""
+        """Back up the selected keyspaces that are not in the backup yet.
+
+        If one of them uses Raft groups, all selected keyspaces with Raft groups are backed up again.
+        """
         selected = self._select(found)
         missing = [name for name in selected if name not in self._exported]
         grouped = {name: each for name, each in selected.items() if found.capabilities(each["mode"]).uses_raft_groups}
@@ -145,7 +152,10 @@ class Backup:
         return selected
 
     def _back_up_groups(self, keyspaces: Mapping[str, Reply], found: Survey) -> Procedure[None]:
-        """Back up the keyspaces that share the Raft groups, including those that were added before the snapshot."""
+        """Back up the keyspaces that share the Raft groups.
+
+        Unless the user named the keyspaces, this includes any that were created between the survey and the snapshot.
+        """
         names = list(keyspaces)
         mode = keyspaces[names[0]]["mode"]
         failure = hint = ""
@@ -189,7 +199,10 @@ class Backup:
         return leaders
 
     def _pin_groups(self, keyspace: str, leaders: Mapping[int, Sequence[str]]) -> Procedure[tuple[list[_Pinned], str]]:
-        """Pin every partition on its leader. Return the pins, and the reason if they are not a complete snapshot."""
+        """Pin every partition on its Raft leader.
+
+        Return the pins and an error message. The message is empty if the pins form a complete snapshot.
+        """
         pauses: dict[str, int] = {}
         chosen = {partition: nodes[0] for partition, nodes in leaders.items()}
         if not self._options.each_group:

@@ -14,7 +14,7 @@ _DEADLINE_MS = 2000
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The replies to ``admin.backup`` by node name, and the errors of the members that gave none."""
+    """The members' replies to ``admin.backup``, and the errors of the failed requests. Both are keyed by node name."""
 
     partitions: int
     replies: Mapping[str, Reply]
@@ -30,7 +30,7 @@ class Survey:
         return Capabilities.from_map(self._newest["modes"][mode])
 
     def offers(self, mode: str) -> dict[int, list[str]]:
-        """Return the nodes that can export each partition in ``mode``. A partition without any is omitted."""
+        """Map each partition to the nodes that can export it in ``mode``. Omit partitions that no node can export."""
         offers: dict[int, list[str]] = {}
         for node, reply in self.replies.items():
             for partition in reply["exportable"].get(mode, ()):

@@ -1,4 +1,8 @@
-"""Prepares the keyspaces that a restore writes to: checks them, creates the missing ones, and raises ``rev_base``."""
+"""Prepares the keyspaces that a restore writes to: checks them, creates the missing ones, and raises ``rev_base``.
+
+A CP keyspace adds its ``rev_base`` to the revisions that it reports. A restore increases this number, so that a
+revision from before the restore cannot match a restored key.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from kvbus.core.capabilities import default_capabilities
 from kvbus.errors import BadRequest, ClientError, NoQuorum
 
 REVISION_GAP = 1 << 40
-"""A bound on the number of revisions that a cluster issues after its last backup."""
+"""The assumed maximum number of revisions that a cluster issues after its last backup."""
 _DEADLINE_MS = 15_000
 _POLLS, _POLL_SECONDS = 40, 0.25
 
@@ -28,15 +32,16 @@ class Target(NamedTuple):
 def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
     """Return a ``rev_base`` above every revision that clients may still hold.
 
-    ``highest`` is the highest revision that the backup or the target keyspace knows of. A cluster that was restored
-    from the same backup and then lost has issued revisions that neither of them knows. The result therefore also grows
-    with the time in microseconds, which is faster than a Raft log grows. It stays below 2^53 for JavaScript clients.
+    ``highest`` is the highest revision that is recorded in the backup or in the target keyspace. Clients may hold even
+    higher revisions if the same backup was restored before, into a cluster that has since been lost. The result
+    therefore also grows by one every microsecond, which is faster than a Raft log grows. It stays below 2^53, so that
+    JavaScript clients can represent it exactly.
     """
     return max(now_ms * 1000, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
 
 
 def check_targets(targets: Sequence[Target], found: Survey) -> None:
-    """Check that the cluster can take the keyspaces.
+    """Check that the keyspaces can be restored into this cluster.
 
     Raises:
         BadRequest: A keyspace exists in another mode, or its placement separates keys that belong together.

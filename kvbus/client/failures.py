@@ -12,7 +12,7 @@ class Siblings(KvbusError):
 
     Args:
         values: The siblings.
-        ctx: The causal context that covers all of the siblings.
+        ctx: The causal context that records all of the siblings.
     """
 
     def __init__(self, values: Sequence[bytes], ctx: bytes | None) -> None:

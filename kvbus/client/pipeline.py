@@ -69,8 +69,8 @@ class Pipeline:
         self._raise_on_error = raise_on_error
         self._unread = unread
         self._operations: list[_Piped] = []
-        # Every ticket refers to this object, so its finalizer detects that all tickets were discarded without an error
-        # being read.
+        # Every ticket refers to this object, so it is finalized when the last ticket is discarded. If an operation
+        # failed and the caller never read an error, the finalizer reports the failure.
         self._replies = TrackedReplies()
 
     def put(
@@ -81,12 +81,12 @@ class Pipeline:
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
             value: The value. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
-                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
+                and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
 
         Returns:
-            A ticket for the acknowledgement, whose ``ctx`` covers this write.
+            A ticket for the acknowledgement, whose ``ctx`` records this write.
         """
         return self._add(requests.put(_Piped, self._terms, key, value, ctx, options))
 
@@ -107,12 +107,12 @@ class Pipeline:
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
-                all versions.
+            ctx: The causal context from an earlier reply. Only the versions that this context records are deleted.
+                None deletes all versions.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
 
         Returns:
-            A ticket for the acknowledgement, whose ``ctx`` covers this deletion.
+            A ticket for the acknowledgement, whose ``ctx`` records this deletion.
         """
         return self._add(requests.delete(_Piped, self._terms, key, ctx, options))
 

@@ -20,7 +20,7 @@ class PutReply(NamedTuple):
     """The acknowledgement of a write or a deletion.
 
     Attributes:
-        ctx: The causal context that covers the write. Pass it to the next put of the same key.
+        ctx: The causal context that records the write. Pass it to the next put of the same key.
         degraded: Whether fewer replicas than the configured W acknowledged the write.
         acks: The number of replicas that acknowledged a degraded write.
         receipt: The reply's consistency guarantee, if it was requested.
@@ -43,7 +43,7 @@ class GetReply(NamedTuple):
     Attributes:
         values: The key's values. The list is empty if the key does not exist and has several items if the key has
             siblings.
-        ctx: The causal context that covers all versions that were read, including deletions.
+        ctx: The causal context that records all versions that were read, including deletions.
         degraded: Whether fewer replicas than the configured R responded.
         acks: The number of replicas that responded to a degraded read.
         receipt: The reply's consistency guarantee, if it was requested.
@@ -64,12 +64,15 @@ class GetReply(NamedTuple):
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """The remaining TTL of each value in ms. An item is None if it has no TTL or ``with_ttl`` was not set."""
+        """The remaining TTL of each value in ms, or None for a value without a TTL. It requires ``with_ttl=True``.
+
+        Without that option, every item is None.
+        """
         return getattr(self, "lives", None) or [None] * len(self.values)
 
     @property
     def ttl_ms(self) -> int | None:
-        """The remaining TTL of ``value`` in ms. It is None without a value, a TTL or the ``with_ttl`` option."""
+        """The remaining TTL of ``value`` in ms. It is None if there is no value or TTL, or ``with_ttl`` was not set."""
         return self.ttls_ms[0] if self.value is not None else None
 
     @property
@@ -85,7 +88,10 @@ class GetReply(NamedTuple):
 
 
 class RevisedPut(PutReply):
-    """A write reply from a CP keyspace. The revision is not a tuple field, so other replies do not pay for it."""
+    """A write reply from a CP keyspace.
+
+    The revision is an attribute instead of a tuple field, so that replies without a revision stay cheap to create.
+    """
 
     revision: int
 
@@ -115,7 +121,7 @@ class ScanEntry(NamedTuple):
     Attributes:
         key: The key.
         values: The key's values. The list is empty unless ``with_values`` was set.
-        degraded: Whether too few replicas responded to guarantee that this entry's page is complete.
+        degraded: Whether this entry's page may be incomplete because too few replicas responded.
     """
 
     key: bytes
@@ -124,12 +130,15 @@ class ScanEntry(NamedTuple):
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """The remaining TTL of each value in ms. An item is None if it has no TTL or ``with_ttl`` was not set."""
+        """The remaining TTL of each value in ms, or None for a value without a TTL. It requires ``with_ttl=True``.
+
+        Without that option, every item is None.
+        """
         return getattr(self, "lives", None) or [None] * len(self.values)
 
     @property
     def ttl_ms(self) -> int | None:
-        """The remaining TTL of ``value`` in ms. It is None without a value, a TTL or the ``with_ttl`` option."""
+        """The remaining TTL of ``value`` in ms. It is None if there is no value or TTL, or ``with_ttl`` was not set."""
         return self.ttls_ms[0] if self.value is not None else None
 
     @property
@@ -253,7 +262,7 @@ def _revised_get(values: list[bytes], revision: int) -> GetReply:
 
 
 def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
-    """Attach its revision to each reply."""
+    """Return the replies with their revisions attached."""
     revisions = _column(reply, "revs", len(found)) if packed else [reply.get("rev")]
     revised: list[Outcome] = []
     for outcome, revision in zip(found, revisions, strict=True):

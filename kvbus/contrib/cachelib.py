@@ -91,7 +91,7 @@ class KvbusCache(BaseCache):
             timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
 
         Returns:
-            The keys that were stored. As in :meth:`set`, an unsuitable value deletes the previous one.
+            The keys that were stored. If a value is too large or cannot be serialized, its key is deleted.
         """
         dumped = {key: self.serializer.dumps(value) for key, value in mapping.items()}
         values = {key: data for key, data in dumped.items() if data is not None}

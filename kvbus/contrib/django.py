@@ -18,7 +18,11 @@ _PREFIX = "django/"
 
 @cache
 def _client(location: str | tuple[str, ...], options: tuple[tuple[str, Any], ...]) -> Client:
-    """Return a shared client. Django creates a backend per thread, and a server may use a thread per request."""
+    """Return a client that all threads share.
+
+    Django creates a backend for each thread, and a server may start a thread for each request. A client per backend
+    would therefore reconnect for every request.
+    """
     return connect(location, **dict(options))
 
 
@@ -186,8 +190,9 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         """Delete all of Django's cached values, regardless of their key prefix and version."""
         self._values.clear()
 
-    # BaseCache composes the following methods of aget, aset and adelete. Its aincr therefore loses concurrent updates,
-    # its aset_many reports no failures, and its batches take one round trip per key.
+    # The following methods are overridden because BaseCache builds them from aget, aset and adelete. Its aincr
+    # therefore loses concurrent updates, its aset_many reports no failures, and its batches take one round trip per
+    # key.
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         """Run :meth:`incr` without blocking the event loop.

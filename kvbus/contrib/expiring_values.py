@@ -15,7 +15,7 @@ FOR_EVER_MS = 1 << 46
 """The longest TTL that a request can carry, about two thousand years."""
 
 _KEY_BYTES = 1024
-"""The longest key that a node accepts. The stored form of longer keys depends on this number."""
+"""The longest key that a node accepts. Longer keys are shortened to this size, so changing it renames them."""
 _HASH_SEPARATOR = b"\xff"
 """UTF-8 never contains this byte, so a shortened key cannot equal an ordinary key."""
 _TAG_BYTES = 16
@@ -51,7 +51,7 @@ def connect(location: str | Sequence[str], **options: Any) -> Client:
 
 
 class ExpiringValues:
-    """The values of one cache. If a key has siblings, every reader gets the same one.
+    """The values of one cache. If a key has several concurrent values, all readers get the same value.
 
     A TTL of 0 expires a value immediately. A value that exceeds the size limit is not stored, and a warning is logged.
 
@@ -181,7 +181,7 @@ class ExpiringValues:
                 return False
             if is_pickle:
                 return True
-            # Another caller may have added an equal value.
+            # Raise the timeout, because the stored value may be this call's or an equal value from another caller.
             raise
 
     def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
@@ -217,7 +217,7 @@ class ExpiringValues:
             return _retry_on_timeout(lambda: self._client.touch(self._stored_key(key), new_ttl_ms))
         except Siblings:
             pass
-        # The key has siblings, so keep only the one that readers get.
+        # The key has concurrent values (siblings). Replace them with the one that ``get`` returns.
         try:
             self.modify(key, same, new_ttl_ms)
         except Missing:

@@ -1,12 +1,15 @@
 """Per-key ordering of the asyncio calls that do not submit all of their operations at once.
 
-The state machine orders operations as they are submitted. Two kinds of calls submit operations later, while the caller
-continues:
+The client's state machine orders operations as they are submitted. Two kinds of calls submit some of their operations
+later, when the caller may already have made further calls:
 
-- A procedure that takes a turn on a key, such as ``modify``. Later operations on the key are held until it ends.
-- A batch of several chunks. Its unsent operations on a key are submitted early if a later call uses that key.
+- A call with several steps, such as ``modify``, takes a *turn*, which is exclusive use of its key within this client.
+  Later operations on the key are *held* until the turn ends.
+- A long batch is sent in chunks, and the operations of the later chunks are *deferred*. If a later call uses one of
+  their keys, the deferred operations on that key are submitted first.
 
-A transaction that must wait for a turn is held on all its keys, so later operations on any of them wait too.
+A transaction that waits for a turn on one key is queued on all its keys, so later operations on these keys wait too. A
+*place* is a keyspace and a key. A *frame* is one request message, which may carry many operations.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ from kvbus.core.transaction import TXN
 
 Place = tuple[str, bytes]
 _DEADLINE_STEPS = 100
-"""Waiting time is rounded to this many steps per deadline, because only requests with equal deadlines share a frame."""
+"""An operation's waiting time is rounded down to a multiple of its timeout divided by this number.
+
+Only requests with equal timeouts can share a frame, so exact remaining times would prevent batching.
+"""
 
 
 class _Wait(NamedTuple):
@@ -38,8 +44,8 @@ class CallOrder:
     """Passes operations to the state machine in the order of the calls on each key.
 
     Attributes:
-        submit: Submits a new operation, and returns whether a frame is full. It is the state machine's own method while
-            no turn or long batch is in progress, so that plain operations pay nothing.
+        submit: Submits a new operation, and returns whether a frame is full. While no turn or long batch is in
+            progress, this attribute is the state machine's own ``submit``, so that ordering adds no overhead.
     """
 
     def __init__(self, to_machine: Callable[[Operation], bool]) -> None:
@@ -60,11 +66,14 @@ class CallOrder:
         return len(queue) == 1
 
     def leave(self, place: Place, granted: asyncio.Future[None]) -> None:
-        """End or abandon a turn, and release the operations and the turn that waited only for it."""
+        """End or abandon a turn. Start the operations and the next turn if nothing else blocks them."""
         self._remove(granted, [place])
 
     def defer(self, operations: Sequence[Operation]) -> None:
-        """Reserve places for ``operations``. Pass each of them to ``submit_deferred`` or ``withdraw`` later."""
+        """Fix the order of ``operations`` without submitting them.
+
+        The caller must later pass each operation to ``submit_deferred`` or ``withdraw``.
+        """
         for operation in operations:
             place = _place_of(operation)
             self._deferred[operation] = self._last_deferred.get(place)
@@ -102,7 +111,7 @@ class CallOrder:
         """Fail all deferred and held operations."""
         reason = "the client was closed before the request was sent"
         self.withdraw(list(self._deferred), reason)
-        # The newest operation fails first, so that no failure releases another operation.
+        # Fail the newest operation first. Failing an older one would submit the operations that wait behind it.
         for operation in reversed(list(self._held)):
             self._fail_held(operation, Unreachable(reason))
 
@@ -128,7 +137,7 @@ class CallOrder:
         return False
 
     def _remove(self, item: asyncio.Future[None] | Operation, places: Sequence[Place]) -> None:
-        """Remove a turn or a held operation from its queues, and start the items that waited only for it."""
+        """Remove a turn or a held operation from its queues, and start the items that are no longer blocked."""
         # The places whose queue has a new first item.
         advanced = {place: None for place in places if self._queues[place][0] is item}
         for place in places:

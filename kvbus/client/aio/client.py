@@ -1,12 +1,12 @@
 """The asyncio client.
 
-The client registers ZeroMQ's descriptors directly with the event loop and flushes once per loop iteration. It creates
-one future and no task for a single-key request. ``zmq.asyncio`` creates a task and a future per message, which costs a
-third of the throughput.
+The client registers ZeroMQ's file descriptors directly with the event loop, and sends the queued requests once per loop
+iteration. It creates one future and no task for a single-key request. It avoids ``zmq.asyncio``, which creates a task
+and a future per message and so costs a third of the throughput.
 
-ZeroMQ's descriptors are edge-triggered, so every wake-up drains the socket and every send checks it again. A full frame
-is sent without waiting for the end of the iteration, so that the nodes can work while the caller issues more
-operations.
+ZeroMQ's descriptors are edge-triggered. The client therefore reads all waiting replies at every wake-up, and checks for
+replies again after every send. When enough operations are queued to fill a request message (a *frame*), the client
+sends it at once, so that the nodes can work while the caller issues more operations.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class AsyncClient:
         deadline_ms: The timeout in milliseconds for operations that do not set one.
         routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the first
             reachable address.
-        packing: Whether operations that are issued together are batched into shared frames.
+        packing: Whether operations that are issued together are batched into shared requests.
         expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
             belong to the cluster of the first node that the client uses.
         key: The path of the credentials file for a secured cluster. The default is the value of the environment
@@ -144,7 +144,7 @@ class AsyncClient:
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
-            packing: Whether operations that are issued together are batched into shared frames.
+            packing: Whether operations that are issued together are batched into shared requests.
             expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
                 must belong to the cluster of the first node that the client uses.
             key: The path of the credentials file for a secured cluster. The default is the value of the environment
@@ -199,12 +199,12 @@ class AsyncClient:
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
             value: The value. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
-                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
+                and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
 
         Returns:
-            A future for the acknowledgement, whose ``ctx`` covers this write.
+            A future for the acknowledgement, whose ``ctx`` records this write.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
@@ -236,12 +236,12 @@ class AsyncClient:
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
-                all versions.
+            ctx: The causal context from an earlier reply. Only the versions that this context records are deleted.
+                None deletes all versions.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
 
         Returns:
-            A future for the acknowledgement, whose ``ctx`` covers this deletion.
+            A future for the acknowledgement, whose ``ctx`` records this deletion.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
@@ -303,7 +303,7 @@ class AsyncClient:
         id: Text | None = None,
         **options: Unpack[TxnOptions],
     ) -> ReplyFuture[TxnReply]:
-        """Atomically check revisions, and read and write keys that share a tag (CP keyspaces only).
+        """Atomically check, read and write several keys that share a hash tag (CP keyspaces only).
 
         The request starts immediately. Errors from the cluster are raised when you await the future.
 
@@ -326,7 +326,8 @@ class AsyncClient:
         """
         return self._start(requests.txn(FutureOperation, self._terms, expect, put, delete, get, id, options))
 
-    # This method does not start at once, because ``fn`` must stay in one task for ``asyncio.timeout`` to work in it.
+    # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
+    # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
     @overload
     async def transact(
         self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: None = None, **options: Unpack[TransactOptions]
@@ -344,7 +345,7 @@ class AsyncClient:
         id: Text | None = None,
         **options: Unpack[TransactOptions],
     ) -> T | None:
-        """Run ``fn`` as a transaction on keys that share a tag (CP keyspaces only).
+        """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
 
         The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
         again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
@@ -469,7 +470,7 @@ class AsyncClient:
     async def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
 
-        If the cluster does not support this yet, the call writes the value again, which creates a new version.
+        If the nodes do not support ``touch``, the call writes the value again, which creates a new version.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
@@ -501,8 +502,9 @@ class AsyncClient:
     ) -> AsyncEntries:
         """Iterate over the keys that start with ``prefix``, one partition after another.
 
-        The keys are sorted if they share a partition: the keyspace has the placement ``one``, or it has ``tags`` and
-        the prefix contains a complete ``{tag}``. Only such a scan accepts ``start``, ``end`` and ``reverse``.
+        The keys are sorted only if they are all in one partition. This is always true in a keyspace with the placement
+        ``one``. With the placement ``tags``, it is true if the prefix contains a complete ``{tag}``. Only a sorted scan
+        accepts ``start``, ``end`` and ``reverse``.
 
         Args:
             prefix: The key prefix. The default matches all keys.
@@ -633,7 +635,7 @@ class AsyncClient:
         are unreachable. The watch then logs a warning and keeps trying.
 
         The watch starts immediately. With ``initial=False``, this client's later operations wait up to one second for
-        it to start, so that the watch covers them. ``async with client.watch(...)`` waits until it has started.
+        it to start, so that the watch reports them. ``async with client.watch(...)`` waits until it has started.
 
         Args:
             prefix: The key prefix. The default matches all keys.
@@ -748,7 +750,10 @@ class AsyncClient:
         return future
 
     async def _gather(self, operations: Sequence[BatchOperation], *, has_turn: bool = False) -> list[Outcome]:
-        """Run the operations, one chunk at a time. ``has_turn`` means that the caller has the turn on their key."""
+        """Run the operations, one chunk at a time.
+
+        ``has_turn`` is true if the caller has exclusive use of their key, so they need not queue in ``CallOrder``.
+        """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
@@ -790,7 +795,7 @@ class AsyncClient:
             loop.call_soon(self._flush)
 
     def _flush_if_open(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule a flush from clean-up code, which also runs when a pending call is garbage-collected."""
+        """Schedule a flush unless the loop is closed, as it may be when a pending call is garbage-collected."""
         if not loop.is_closed():
             self._schedule_flush(loop)
 
@@ -845,7 +850,7 @@ class AsyncClient:
         if self._loop is not None:
             self._loop.add_reader(connection.socket.fileno(), self._read_replies, connection)
             self._loop.add_reader(connection.monitor.fileno(), self._read_events, connection)
-            # The descriptor is edge-triggered and signals events only after the socket was once found empty.
+            # Read once now, because the edge-triggered descriptor signals nothing until a read has found it empty.
             self._loop.call_soon(self._read_events, connection)
 
     def _unwatch(self, connection: Connection) -> None:

@@ -20,10 +20,11 @@ Owner = TypeVar("Owner")
 
 
 class _CallFuture(ReplyFuture[T]):
-    """The future of a call.
+    """The future of a method call. Awaiting it suspends the task on a separate helper future.
 
-    A task that awaits it waits for a second future. The event loop keeps the awaited future alive until the task next
-    yields, which would delay the detection of batch errors that the caller discards.
+    The event loop keeps the future that woke a task alive until the task next yields. Without the helper, the loop
+    would therefore keep the call's result alive too. Unread errors in a batch result are reported when the result is
+    garbage-collected, so that report would be late.
     """
 
     __slots__ = ()
@@ -68,9 +69,11 @@ def starts_at_once(
 ]:
     """Return a decorator that makes a coroutine method start at once and return a future.
 
-    All errors of the method are raised when the future is awaited. If no event loop is running, or ``can_use`` says
-    that the method's object cannot use the running loop, the call returns the coroutine without starting it.
-    ``asyncio.run`` and ``asyncio.run_coroutine_threadsafe`` depend on that.
+    All errors of the method are raised when the future is awaited.
+
+    The method returns an ordinary, unstarted coroutine if no event loop is running, or if ``can_use`` returns False for
+    the method's object and the running loop. This is needed because ``asyncio.run`` and
+    ``asyncio.run_coroutine_threadsafe`` run the coroutine on a loop other than the caller's.
     """
 
     def decorate(

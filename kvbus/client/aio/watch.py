@@ -24,7 +24,7 @@ class AsyncChanges(AsyncGenerator[Change, None]):
         self._is_submitted = False
 
     def submit(self) -> None:
-        """Hand the watch to the client, unless that has been done. This needs a running event loop."""
+        """Register the watch with the client, unless it is already registered. An event loop must be running."""
         if not (self._is_submitted or self._watch.is_over):
             self._start(self._watch)
             self._is_submitted = True

@@ -18,7 +18,10 @@ NOT_SENT = "not sent, because no node responded to the earlier operations in the
 
 
 class UnreadErrors:
-    """Holds the first error in a result list that the caller discarded, until the client's ``with`` block exits."""
+    """Holds the first error from a batch result that the caller never read.
+
+    The client raises this error when its ``with`` block exits.
+    """
 
     __slots__ = ("error",)
 
@@ -57,10 +60,10 @@ def is_unreachable(chunk: Sequence[Operation]) -> bool:
 
 
 def abort_if_unreachable(operations: Sequence[Operation], begin: int, end: int) -> bool:
-    """Fail the operations from ``end`` on if all from ``begin`` to ``end`` timed out or were unreachable.
+    """Fail ``operations[end:]`` if every operation in ``operations[begin:end]`` timed out or reached no node.
 
-    Return whether that was the case. Each chunk of a long batch has the full deadline, so the timeouts would otherwise
-    add up when no node responds.
+    Return True if the batch was aborted. A long batch is sent in chunks, and each chunk has the full timeout. Without
+    this check, the caller would wait for one timeout per chunk when no node responds.
     """
     if not is_unreachable(operations[begin:end]):
         return False

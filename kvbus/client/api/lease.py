@@ -1,7 +1,8 @@
-"""The logic of a distributed lock, which both clients share: acquisition, renewal and release of one lease.
+"""The logic of a distributed lock, which the blocking and asyncio clients share.
 
-A lock is a key with a TTL in a CP keyspace. Its stored value is a random id, a space and the holder's value. The id
-lets a client recognise its own write after a timeout.
+A lock is a key with a TTL in a CP keyspace. A *lease* is one period of holding the lock, from acquisition to release.
+The key's value consists of a random id, a space and the value that the holder publishes. The id lets a client recognise
+its own write after a timeout.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ from kvbus.errors import (
 
 _MIN_TTL_MS = 100
 _VALID_SHARE = 0.99
-"""The share of the TTL on which a holder relies. The rest allows for a clock that runs slower than the leader's."""
+"""The fraction of the TTL for which a holder trusts its lock, because its clock may be slower than the leader's."""
 _RENEWALS_PER_TTL = 3
 _FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.01, 0.5
 _RETRY_SECONDS = 0.05
 _MIN_REQUEST_SECONDS = 1.0
-"""The time that an attempt to acquire gets even if the timeout is shorter, so that a timeout of 0 can succeed."""
+"""The minimum time allowed for one attempt to acquire the lock, so that even a timeout of 0 can succeed."""
 _ID_BYTES = 16
 _ID = re.compile(rb"\A[0-9a-f]{32} ")
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported)
@@ -79,10 +80,10 @@ def lock_settings(
 
 
 class Lease:
-    """One tenure of a lock. Its procedures run one at a time, but any thread may ask whether it is still held.
+    """One period of holding a lock. Its procedures must run one at a time, but any thread may call ``seconds_left``.
 
     Attributes:
-        token: The revision of the write that acquired the lock, or 0 before that.
+        token: The revision of the write that acquired the lock, or 0 until the lock is acquired.
         loss: The reason why the lease was lost. It is never cleared, so a lost lease stays lost.
     """
 
@@ -92,10 +93,10 @@ class Lease:
         self._ttl_seconds = settings.ttl_ms / 1000
         self.token = 0
         self.loss: str | None = None
-        # The values that this lease may have stored. Each attempt has its own id, so that the late write of an earlier
-        # attempt is not mistaken for the current tenure.
+        # The values that this lease may have written. Each attempt uses a new id, so that a delayed write from an
+        # earlier attempt is not mistaken for the write that acquired the lock.
         self._written: set[bytes] = set()
-        # The value and the revision of the key. The revision differs from the token after a renewal by cas.
+        # The key's current value and revision. A renewal that uses cas changes the revision but not ``token``.
         self._stored, self._rev = b"", 0
         # The time at which the last confirmed write was sent. The leader started the TTL later than that.
         self._confirmed_at = -inf
@@ -118,7 +119,7 @@ class Lease:
         self.loss = self.loss or reason
 
     def end(self) -> None:
-        """Record that the holder has finished. A TTL that runs out from now on is not a loss."""
+        """Record that the holder has finished. If the TTL expires after this call, the lease does not count as lost."""
         self.seconds_left()
         self._is_active = False
 
@@ -180,7 +181,7 @@ class Lease:
         self.token = self._rev
         if self.seconds_to_renewal():
             return True
-        # The write's reply was lost or late, so an unknown part of the TTL has passed.
+        # The write's reply was lost or late, so an unknown part of the TTL has passed. Renew the lock before use.
         sent = self._clock()
         if not (yield from self._extend(end)):
             return False
@@ -208,7 +209,7 @@ class Lease:
                 self.lose("its key has expired, or was deleted or overwritten")
 
     def release(self) -> Procedure[None]:
-        """Delete the key if this lease wrote it. If the cluster does not respond, leave the key to its TTL."""
+        """Delete the key if this lease wrote it. If the cluster does not respond, let the key expire."""
         self.end()
         patience = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
         end = self._clock() + (patience if self._is_within_ttl() else _MIN_REQUEST_SECONDS)
@@ -255,7 +256,8 @@ class Lease:
         try:
             reply = yield from _outcome(requests.touch(make, defaults, key, self._settings.ttl_ms, options))
         except (UnknownOp, Unsupported):
-            # A member runs an older version. Writing the value again changes the revision but not the token.
+            # A member's version is too old for this touch. Write the value again, which changes only the revision and
+            # the TTL. The fencing token stays the same.
             try:
                 self._rev = (yield from self._cas(self._stored, self._rev, end)).rev
             except Conflict:

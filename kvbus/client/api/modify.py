@@ -22,9 +22,15 @@ Merge = Callable[[list[bytes]], Text]
 
 _WITH_TTL = (("with_ttl", True),)
 _QUORUM_OPTIONS = ("w", "pw")
-"""The options that a ``cas`` omits. A CP keyspace always writes to a majority, so one call can serve both modes."""
+"""The options that are dropped from a ``cas``, because a CP keyspace always writes to a majority.
+
+Dropping them lets the same ``modify`` call work in both AP and CP keyspaces.
+"""
 _DEADLINE_STEPS = 100
-"""The remaining time is rounded to this many steps, because only requests with equal deadlines share a frame."""
+"""The elapsed time is rounded down to a multiple of the timeout divided by this number.
+
+Only requests with equal timeouts can be batched, so exact remaining times would prevent batching.
+"""
 # Tuned by simulation: with 24 writers, deadlines are rarely missed and the nodes reject few writes.
 _FIRST_PAUSE = 8
 """The maximum first backoff, as a multiple of the attempt's duration. It doubles with each attempt."""
@@ -34,11 +40,11 @@ _PAUSE_SHARE = 1 / 4
 _QUEUE_SHARE = 9 / 10
 """The maximum wait for earlier calls, as a fraction of the deadline. The rest must cover a read and a write."""
 _BACKOFF_DECAY = 8
-"""The exponent with which the backoff shrinks as the deadline approaches."""
+"""The backoff is multiplied by the remaining fraction of the timeout, raised to this power."""
 
 
 class Absent(Exception):
-    """The key has no value to keep."""
+    """Raised by ``keep_value`` if the key has no value."""
 
 
 def keep_value(found: list[bytes]) -> bytes:
@@ -56,9 +62,10 @@ def keep_value(found: list[bytes]) -> bytes:
 
 
 def _exact_expiry(found: GetReply) -> Options:
-    """Return the request fields with which a write keeps the expiry time of the values that were read.
+    """Return the request fields that make a write keep the expiry time of the values that were read.
 
-    A ``cas`` leaves the choice to the node, because a touch may change the expiry without changing the revision.
+    A ``cas`` asks the node to keep the key's current expiry time. The time that was read may be out of date, because a
+    ``touch`` changes the expiry time without changing the revision.
     """
     if found.rev:
         return (("keep_ttl", True),)
@@ -70,11 +77,14 @@ def _exact_expiry(found: GetReply) -> Options:
 class Modification:
     """The state of one ``modify`` call.
 
-    Until ``reply`` is set, the caller sleeps for ``pause`` seconds, sends the next request and passes in its outcome.
+    The caller repeats three steps until ``reply`` is set: sleep for ``pause`` seconds, send the result of ``request``,
+    and pass its outcome to ``on_outcome``.
 
     One client's calls on the same ``place`` (keyspace and key) run one at a time, so only other clients can conflict
-    with them. The deadline covers all waiting and all failed attempts, including their time in ``merge``. The
-    result of the current ``merge`` is written however long it took. ``random`` returns numbers from 0 to 1.
+    with them. All waiting and all failed attempts count towards the deadline, including the time that these attempts
+    spent in ``merge``. The current attempt writes its result no matter how long ``merge`` took.
+
+    ``random`` returns numbers from 0 to 1.
     """
 
     def __init__(
@@ -92,7 +102,8 @@ class Modification:
         self._found: GetReply | None = None
         # The causal context of the latest read.
         self.ctx: bytes | None = None
-        # Whether the nodes may be able to keep the expiry exactly, and the request field that last asked them to.
+        # ``_can_keep_expiry`` becomes False when a node rejects the request to keep the exact expiry time.
+        # ``_expiry_field`` is the name of the field that made this request in the last write.
         self._can_keep_expiry, self._expiry_field = True, ""
         self._value = b""
         self._tries = 0
@@ -165,7 +176,8 @@ class Modification:
             and self._expiry_field
             and self._expiry_field in outcome.message
         ):
-            # Older nodes and other modes reject the field by name. The write is repeated with the remaining TTL.
+            # Older nodes and other modes reject the field, and name it in the error. Repeat the write with the
+            # remaining TTL instead.
             self._can_keep_expiry = False
         elif isinstance(outcome, Unsupported):
             raise Unsupported(f"in modify, {outcome.message}", details=outcome.details)

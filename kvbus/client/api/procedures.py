@@ -5,7 +5,8 @@ out and sends back their results:
 
 - A list of operations. The client runs them together and sends back their outcomes, in order.
 - A :class:`Pause`. The client sleeps and sends back None.
-- A :class:`Turn`. The client waits for the key and sends back the seconds that it waited, or None after a timeout.
+- A :class:`Turn`. The client waits until its earlier calls on the key have finished. It sends back the seconds that it
+  waited, or None after a timeout.
 
 The return value of the generator is the result of the call.
 """
@@ -36,9 +37,9 @@ class Pause(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """A step that waits for the client's earlier turns on ``place``, which is a keyspace and a key.
+    """A step that waits for exclusive use of ``place`` (a keyspace and a key) within this client.
 
-    The procedure keeps its turn until it ends. It may take only one turn, and it must use no other key during it.
+    The procedure keeps its turn until it ends. It may take only one turn, and must then use only that key.
     """
 
     place: tuple[str, bytes]
@@ -99,11 +100,11 @@ def _read_and_write(caller: Caller, change: Modification) -> Procedure[PutReply]
 
 
 def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
-    """Set a TTL on the node. For older nodes and for modes without ``touch``, write the value again instead."""
+    """Set a key's TTL with a ``touch`` request. If the node or the mode lacks ``touch``, write the value again."""
     operation = requests.touch(caller.make, caller.defaults, key, ttl_ms, options)
     write_options = {name: value for name, value in options.items() if name != "rev"} | {"ttl_ms": ttl_ms}
     rewrite = Modification(caller.defaults, key, keep_value, write_options, caller.random)
-    # The turn keeps the client's later calls on the key behind a rewrite.
+    # Take a turn on the key, so that the client's later calls cannot overtake the rewrite if one is needed.
     waited_ms = int((yield from _take_turn(rewrite)) * 1000)
     operation.terms = operation.terms._replace(deadline_ms=max(1, operation.terms.deadline_ms - waited_ms))
     (outcome,) = yield [operation]

@@ -113,7 +113,7 @@ def txn(
     once: object,
     options: CallerOptions,
 ) -> Request:
-    """Build a transaction. Its first key routes it. ``once`` is its optional idempotency key."""
+    """Build a transaction, which is routed by its first key. ``once`` is its optional idempotency key."""
     params = resolve_params(own, options, TXN_OPTIONS, "txn") if options else own
     arrays = {
         "expect": tuple((to_bytes(key, "key"), _unsigned(rev, "a revision")) for key, rev in _pairs(expect, "expect")),
@@ -131,7 +131,7 @@ def txn(
 
 
 def transaction_keys(params: RequestParams) -> list[bytes]:
-    """Return each key of a transaction once."""
+    """Return the distinct keys of a transaction."""
     keys: list[bytes] = []
     for name, items in params.options:
         if name in ("expect", "put"):

@@ -18,7 +18,10 @@ _MAX_DOUBLINGS = 10
 _PAUSE_SHARE = 1 / 8
 """The maximum backoff, as a fraction of the remaining time."""
 _LAST_ATTEMPT = 3
-"""A new attempt needs this multiple of the previous one's duration, because a timeout has an unknown outcome."""
+"""A retry starts only if the remaining time exceeds the last attempt's duration multiplied by this number.
+
+A commit that timed out would have an unknown outcome, so it is better to fail before it is sent.
+"""
 
 
 class Attempt:
@@ -143,8 +146,10 @@ class TransactLoop:
     def finish(self, error: Exception | None) -> Procedure[bool]:
         """Commit the attempt and return True, or prepare the next attempt and return False.
 
-        ``error`` is the exception that the function raised. It may be the result of reads from different moments, so it
-        is raised only after the reads have been validated. The writes are discarded in either case.
+        ``error`` is the exception that the caller's function raised, or None. After an exception, the writes are always
+        discarded. The function may have failed only because it read keys at different moments and saw an inconsistent
+        state. The exception is therefore raised only if the keys that were read have not changed. If they have changed,
+        the function runs again.
         """
         attempt = self.attempt
         attempt.has_ended = True
@@ -152,7 +157,7 @@ class TransactLoop:
         writes = attempt.writes if error is None else {}
         put = {key: write for key, write in writes.items() if write is not None}
         delete = [key for key, write in writes.items() if write is None]
-        # A single read is consistent in itself.
+        # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
         needs_request = writes or len(expect) > 1 or (expect and self._once is not None)
         if needs_request and not isinstance(error, ClientError):
             make = self._caller.make

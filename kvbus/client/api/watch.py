@@ -4,9 +4,12 @@ A node reports the keys that were written on it, and the client reads those keys
 replica takes part in each read, so the client sees the newest state.
 
 Changes may be missed when the watch moves to another node, when the node restarts, or when the node's change log
-overflows. The client then resynchronizes by comparing the state that it has delivered with all keys on the node.
+overflows. The client then resynchronizes: it reads all watched keys on the node and compares them with the state that
+it has delivered.
 
-A *position* is a node's bookmark in its change log. A *context* identifies the versions of a key in an AP keyspace.
+A node's *change log* lists its recently written keys, and a *position* is a bookmark in that log. A *context*
+identifies the versions of a key in an AP keyspace.
+
 :mod:`kvbus.client.machine.watches` runs this logic over the client's connections.
 """
 
@@ -30,9 +33,9 @@ from kvbus.core.placement.tags import key_partition
 from kvbus.errors import ClientError, Internal
 
 LAG_SECONDS = 0.5
-"""A watch that is delayed for this long has fallen behind, and it may have missed the whole lifetime of a key."""
+"""A watch that is delayed this long has fallen behind. A key may have been created and removed in the meantime."""
 _MIN_DEADLINE_MS = 5000
-"""The minimum timeout of a watch's requests, which are less urgent than the client's other requests may be."""
+"""The minimum timeout of a watch's requests. The client's default may be shorter, but a watch is not urgent."""
 _PAGE_KEYS = 1000
 """The number of keys in a full reply from a node."""
 _READ_BATCH_KEYS = 1024
@@ -41,13 +44,16 @@ _MAX_DELETED_KEYS = 65_536
 _REREAD_SECONDS = 2.0
 _LONGEST_WAIT_SECONDS = 3.0
 _POLL_MARGIN_MS = 5000
-"""How long after the end of a long poll the request times out. The node's machine may have failed silently."""
+"""The time by which a long poll's timeout exceeds its wait.
+
+The timeout detects a machine that failed without closing the connection.
+"""
 
 Steps = Generator[Sequence[Operation], Sequence[Outcome], None]
 """A generator that yields operations to run together and receives their outcomes."""
 Run = tuple[int, int, int, int]
 IsOlder = Callable[[bytes | None, bytes | None], bool]
-"""A function that returns whether the second context covers the first. The two contexts must differ."""
+"""A function that returns True if the first context is older than the second. Do not pass it equal contexts."""
 
 
 class Change(NamedTuple):
@@ -169,10 +175,12 @@ class Source(NamedTuple):
 def choose_sources(
     topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str], indirect: Sequence[str] = ()
 ) -> list[Source]:
-    """Choose a small set of nodes that covers the ``missing`` partitions, avoiding ``shunned`` nodes if possible.
+    """Choose a few nodes that together store all ``missing`` partitions.
 
-    A replica that is being rebalanced is chosen only if there is no other. The leader of a Raft group is preferred,
-    because it sees changes first. The ``indirect`` nodes need a relay, so the others are preferred to them.
+    - The leader of a Raft group is preferred, because it sees changes first.
+    - A replica that is being moved by rebalancing is chosen only if the partition has no other replica.
+    - The nodes in ``shunned`` have failed or are down, so they are avoided if possible.
+    - The nodes in ``indirect`` are reachable only through another node, so directly connected nodes are preferred.
     """
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
@@ -213,9 +221,10 @@ def choose_sources(
 
 
 def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
-    """Return whether ``runs`` contains every event in ``others``.
+    """Return whether the causal context ``runs`` includes every write in the causal context ``others``.
 
-    A run is a tuple (server, epoch, first counter, last counter).
+    Each context is a list of ranges of writes, in the form (server, epoch, first counter, last counter). A server
+    numbers its writes with a counter, and begins a new epoch when it restarts.
     """
     known: dict[tuple[int, int], list[tuple[int, int]]] = {}
     for server, epoch, first, last in runs:
@@ -252,10 +261,11 @@ class WatchState:
         return {key for key in self._tokens if key_partition(keyspace, placement, key, self._shift) in wanted}
 
     def record(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
-        """Record the state of a key, and queue a change if the state is new and ``tells`` is true.
+        """Record the state of a key. If the state is new and ``tells`` is true, queue a change for the caller.
 
-        Return False if the reply is older than the recorded state. This happens when the responding nodes were
-        unavailable earlier, or when other nodes are unavailable now.
+        Return False if the reply is older than the recorded state. This happens if the responding nodes missed a write
+        while they were down, or if the nodes that have the write are down now. The age is checked only if
+        ``may_be_older`` is true or the reply is degraded.
         """
         token = (reply.ctx if reply.rev is None else reply.rev), len(reply.values)
         before = self._tokens.get(key)
@@ -279,23 +289,25 @@ class WatchState:
         return True
 
     def record_if_missed(self, key: bytes, reply: GetReply) -> None:
-        """Queue a deletion for a key that was written and has disappeared again while the watch was behind.
+        """Queue a deletion for a key that was created and removed again while the watch was behind.
 
-        The caller may know the key from its own requests, and may be waiting for it to disappear.
+        The watch never delivered the key. However, the caller may know the key from its own requests, and may be
+        waiting for it to disappear.
         """
         if not (reply.values or key in self._tokens or (reply.ctx and reply.ctx == self._gone.get(key))):
             self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
         if reply.ctx == known:
-            # The contexts are equal, so the value has expired by one node's clock and perhaps not yet by another's.
+            # With equal contexts, only expiry can explain the difference. If the value was already reported as expired,
+            # a node whose clock is behind must not bring it back.
             return is_gone
         # A deleted key has no context once all nodes have garbage-collected its tombstone.
         return bool(reply.ctx or reply.degraded) and self._is_older(reply.ctx, known)
 
 
 class NodeWatch:
-    """Follows the changes on one node. The initial state is delivered only if ``tells_first`` is true."""
+    """Watches the keys on one node. The caller receives their initial values only if ``tells_first`` is true."""
 
     def __init__(
         self,
@@ -312,20 +324,22 @@ class NodeWatch:
         self._clock = clock
         self._delivers = tells_first
         self._may_be_older = True
-        # A heap of times at which to reread keys, because the node may not report an expiry. Only a key's earliest time
-        # is valid.
+        # A heap of the times at which to reread keys, because the node may not report that a value has expired. A key
+        # may be in the heap several times. Only the entry that matches ``_reread_at`` counts.
         self._rereads: list[tuple[float, bytes]] = []
         self._reread_at: dict[bytes, float] = {}
         self._changed_at = clock()
 
     def steps(self, beat_seconds: float) -> Steps:
-        """Yield the operations that follow changes indefinitely. An empty list means that the watch has caught up.
+        """Yield, forever, the requests that poll the node for changes and read the changed keys.
+
+        An empty list means that the watch has caught up.
 
         Raises:
             ClientError: The node can no longer serve the watch.
         """
         while True:
-            # The next reply covers the writes since this time.
+            # The next poll reports the keys that were written after this time.
             covered_from = self._clock()
             position = yield from self._resync()
             if self._clock() > covered_from + LAG_SECONDS:
@@ -350,7 +364,10 @@ class NodeWatch:
             self._may_be_older = True
 
     def _resync(self) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
-        """Read all keys on the node and all recorded keys that it lacks, and return the position to resume from."""
+        """Read every watched key that the node lists, and return the change-log position to poll from.
+
+        Keys that the watch saw earlier but that the node no longer lists are read too, to detect their deletion.
+        """
         position: object = None
         cursor: bytes | None = b""
         unseen = self._state.keys_in(self._source.partitions, self._source.placement)
@@ -395,7 +412,10 @@ class NodeWatch:
         return found
 
     def _read(self, keys: Sequence[bytes], written_since: float = inf) -> Steps:
-        """Read the keys and record their changes. ``written_since`` is set if the node reported them as written."""
+        """Read the keys and record their changes.
+
+        If the node has reported the keys as written, ``written_since`` is the earliest possible time of the writes.
+        """
         for start in range(0, len(keys), _READ_BATCH_KEYS):
             part = keys[start : start + _READ_BATCH_KEYS]
             outcomes = yield requests.gets(self._make, self._state.terms, part, {"with_ttl": True})

@@ -1,7 +1,7 @@
-"""Batching of operations into frames.
+"""Batching of operations into frames. A frame is one request message to one node.
 
-Gets or puts with the same keyspace, options and coordinator share a frame. Every other operation has its own frame. The
-state machine, not this module, orders the operations on a key.
+Gets share a frame if they have the same keyspace, options and coordinator node, and so do puts. Every other operation
+has its own frame. The state machine, not this module, orders the operations on a key.
 
 Source: PROTOCOL.md, "Body".
 """
@@ -19,7 +19,10 @@ from kvbus.core.transaction import TXN
 from kvbus.wire.cbor import dumps
 
 FRAME_KEYS = 256
-"""A quarter of a node's batch limit. With several frames in flight, the client and the nodes work in parallel."""
+"""The default maximum number of operations in a frame.
+
+It is a quarter of a node's limit, because several smaller frames let the client and the nodes work in parallel.
+"""
 FRAME_BYTES = 1 << 20
 DEFAULT_DEADLINE_MS = 5000
 
@@ -30,8 +33,8 @@ Shared = tuple[str, RequestParams, int, float]
 class Frame:
     """Operations that are sent to one node in one request.
 
-    ``group`` is the number of a replica set in the routing table that has their coordinator. ``size_bytes`` is the
-    total size of a batch's keys, values and contexts.
+    ``group`` is the number of a replica set in the routing table. The frame is sent to that set's coordinator.
+    ``size_bytes`` is the total size of a batch's keys, values and contexts.
     """
 
     __slots__ = ("group", "operations", "size_bytes")
@@ -54,7 +57,7 @@ class Frame:
         if first.kind in BATCH_FOR and len(operations) > 1:
             self._encode_columns(fields)
         elif first.kind == TXN:
-            # The keys are in the options. The operation's own key only routes it.
+            # A transaction's keys are in its options. ``first.key`` is used only for routing, so it is not sent.
             fields["op"] = TXN
         else:
             fields["op"] = first.kind
@@ -90,10 +93,10 @@ def pack(
     batch_keys: int = FRAME_KEYS,
     merged: Sequence[int] = (),
 ) -> list[Frame]:
-    """Group ``operations`` into frames. Only gets may share a key.
+    """Group ``operations`` into frames. A key may occur more than once only among the gets.
 
     If ``table`` is None, the requests may go to any node. If ``packing`` is false, each operation has its own frame.
-    ``merged`` maps each replica set to the set whose frames it shares.
+    The operations for replica set ``n`` are put into the frames of replica set ``merged[n]``.
     """
     frames: list[Frame] = []
     open_frames: dict[Shared, Frame] = {}
@@ -115,7 +118,8 @@ def pack(
             frames.append(single)
             single.operations.append(operation)
             continue
-        # Operations of one flush share a deadline. An older operation must not shorten the deadline of newer ones.
+        # A frame has one deadline, so only operations with equal deadlines share it. Otherwise an older operation would
+        # shorten the deadline of newer ones.
         asked = (kind, terms, group, operation.deadline)
         if asked != shared:
             shared, frame = asked, open_frames.get(asked)

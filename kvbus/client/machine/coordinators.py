@@ -1,6 +1,6 @@
-"""The choice of few coordinators that together hold a replica of every partition (greedy set cover).
+"""Chooses a small set of coordinator nodes that together hold a replica of every partition (greedy set cover).
 
-Operations with the same coordinator share a frame, and the coordinator processes them in one step.
+Operations with the same coordinator share one request, so fewer coordinators mean fewer and larger requests.
 """
 
 from __future__ import annotations

@@ -69,9 +69,10 @@ class TopologyDiscovery:
             self._wanted = True
 
     def observe(self, outcome: Outcome) -> None:
-        """Update the routing table from any topology reply that has a newer epoch, even if the caller requested it.
+        """Update the routing table from any newer topology reply, including one that the application requested.
 
-        The next refresh may come too late, because the nodes that the client knows may have left by then.
+        Waiting for the next refresh is risky, because all nodes that the client knows may have left the cluster by
+        then.
         """
         if self.table is not None and isinstance(outcome, Mapping):
             epoch = outcome.get("epoch")

@@ -37,11 +37,14 @@ class _PendingHello:
 class Handshakes:
     """Sends a hello on each new connection and verifies the reply.
 
-    At an address in ``expected``, only the given node is accepted. At the other ``seeds``, any member of the cluster is
-    accepted. At an address from the topology, only the member that the topology lists there is accepted.
+    The node that is accepted depends on the address:
+
+    - At an address in ``expected``, only the given node is accepted.
+    - At any other address that the caller supplied (``seeds``), any member of the cluster is accepted.
+    - At an address from the topology, only the member that the topology lists there is accepted.
 
     Attributes:
-        cluster: The cluster of the first node that was used, or None before that.
+        cluster: The cluster name of the first node that the client used, or None until it has used one.
         is_due: Whether a hello is waiting to be sent.
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
     """
@@ -70,7 +73,9 @@ class Handshakes:
         self._verified.pop(address, None)
 
     def apply_topology(self, table: RoutingTable) -> dict[str, str]:
-        """Apply the membership in ``table``, and return the reasons to reject nodes that were accepted earlier.
+        """Check the verified nodes against the members in ``table``.
+
+        Return the reason for each address now rejected.
 
         If the membership has changed, the hello is repeated on all unverified connections.
         """
@@ -113,7 +118,9 @@ class Handshakes:
     def verify(self, address: str, reply: Fields, *, is_alone: bool) -> str:
         """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
 
-        ``is_alone`` means that no other node is reachable that could confirm a member's new data directory.
+        A member's id changes when its data directory is replaced. Normally, the client accepts the new id only after
+        another node has reported it in the topology. ``is_alone`` means that no other node is reachable. The new id is
+        then accepted at an address that the caller supplied, unless the caller specified an id.
         """
         error = reply.get("error")
         if isinstance(error, Mapping) and cast("Fields", error).get("code") == Overloaded.code:
@@ -128,7 +135,10 @@ class Handshakes:
         return objection
 
     def bind_cluster(self, address: str) -> dict[str, str]:
-        """Bind the client to the cluster of the node at ``address``, and return the reasons to reject other nodes."""
+        """Accept only the cluster of the node at ``address`` from now on.
+
+        Return the reason for rejection for each address whose node belongs to another cluster.
+        """
         self.cluster = meant = self._verified[address].cluster
         others = {other: told.cluster for other, told in self._verified.items() if told.cluster != meant}
         return self._restart({other: _other_cluster(cluster, meant) for other, cluster in others.items()})

@@ -13,7 +13,10 @@ _LOCAL_MARGIN_SECONDS = 0.005
 
 
 class Locality:
-    """Tracks the local nodes. ``near`` holds their addresses, and is empty if all are local or none is known."""
+    """Tracks the nodes in the local data centres.
+
+    ``near`` holds their addresses. It is empty if all nodes are local or no round-trip time has been measured.
+    """
 
     def __init__(self) -> None:
         self.near: frozenset[str] = frozenset()

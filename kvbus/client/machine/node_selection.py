@@ -138,7 +138,10 @@ class NodeConnections:
         return live[place % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
-        """Return the first reachable seed address, or None while an earlier one is still connecting."""
+        """Return the first reachable address among those that the caller supplied (the seeds).
+
+        Return None if an earlier seed is still connecting.
+        """
         second_choice: str | None = None
         for address in self._seeds:
             state = self._states[address]

@@ -3,10 +3,11 @@
 An operation is sent only when the previous operation on its key has completed. The order therefore holds even if the
 operations go to different nodes or one of them is retried.
 
-Consecutive gets of a key may be in flight together. The same applies to deletes, to increments and to writes that
-expect the same revision. Consecutive puts with the same options are sent in one frame.
+There are two exceptions. Consecutive operations of the same kind may be in flight together if their order does not
+matter: gets, deletes, increments, and writes that expect the same revision. Consecutive puts with the same options are
+sent in one frame (one request message).
 
-A transaction joins the queues of all its keys at once, and is sent when it has reached the front of each of them.
+A transaction joins the queues of all its keys at once, and is sent when it is at the front of every queue.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.transaction import TXN
 
 _DEADLINE_SHARE = 0.1
-"""The fraction of its timeout that an operation may lose by joining a frame, since a frame has one deadline."""
+"""A put joins an earlier put's frame only if the frame's deadline shortens its timeout by at most this fraction."""
 _OVERLAP = {name: spec.overlap for name, spec in OPERATIONS.items()}
 
 
@@ -47,7 +48,7 @@ class KeyOrders:
                 seconds = known.deadline_ms * 0.001
                 order = self._orders.get(known.keyspace) or self._orders.setdefault(known.keyspace, KeyOrder())
                 under_way = order.open
-                # Each transaction has its own parameters, so only this branch needs to check for one.
+                # Each transaction has its own ``terms`` object, so a transaction always reaches this check.
                 if operation.kind == TXN:
                     operation.deadline = now + seconds
                     _, awaited = order.reserve(transaction_keys(known), operation)
@@ -91,7 +92,7 @@ class KeyOrders:
         return begun
 
     def fill(self, frame: Frame, batch_keys: int) -> None:
-        """Add queued puts to ``frame`` if they are waiting for a put in it, until the frame is full."""
+        """Add to ``frame`` the queued puts that directly follow its own puts on the same keys, until it is full."""
         first = frame.operations[0]
         order = self._orders.get(first.terms.keyspace)
         if order is None or not order.has_waiting or first.kind != "put" or first.alone:
@@ -107,7 +108,10 @@ class KeyOrders:
                 frame.add(order.begin(key))
 
     def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return the operations of a frame that may be resent. Puts after the first on a key are queued again."""
+        """Return the operations of a frame that may be resent now.
+
+        If the frame has several puts on one key, only the first is returned. The others go back into the key's queue.
+        """
         firsts: dict[bytes | None, Operation] = {}
         for operation in operations:
             firsts.setdefault(operation.key, operation)

@@ -18,7 +18,10 @@ _TO_CONNECT_SECONDS = 0.2
 
 
 class RetryPolicy:
-    """Decides whether to retry definite errors. With ``is_direct``, all requests go to a single node."""
+    """Decides whether to retry an operation that failed without any effect (a *definite* error).
+
+    ``is_direct`` is true if the client sends all requests to a single node.
+    """
 
     def __init__(self, links: NodeConnections, ask_for_topology: Callable[[], object], *, is_direct: bool) -> None:
         self._links = links
@@ -34,8 +37,8 @@ class RetryPolicy:
         if not error.definite:
             return False
         if crowded and isinstance(error, BadRequest | TooLarge):
-            # One invalid operation makes the node reject the whole batch, and a large reply may have no room for the
-            # last results.
+            # Retry the operation outside the batch. The node may have rejected the batch because of another operation,
+            # or the reply may have had no room for this operation's result.
             operation.alone = True
             return True
         if isinstance(error, Overloaded):

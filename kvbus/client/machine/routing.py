@@ -24,7 +24,7 @@ class RoutingTable:
     """Maps keys to numbered replica sets. Partitions with the same replicas, in any order, share a number.
 
     Args:
-        epoch: The epoch of the topology.
+        epoch: The version number of the topology.
         nodes: The client address and identity of every node. A node that advertises no address is reachable only
             through an address that the client was given.
         owners: The owners of each partition, as indexes into ``nodes``.

@@ -5,7 +5,7 @@ Invariants:
 - Every operation completes exactly once, either with its reply or with a timeout shortly after its deadline.
 - A write that may have reached a node is never resent. If its connection is lost, its outcome is unknown.
 - A read whose connection is lost is retried on another replica within the deadline. The same applies to any operation
-  that a node definitely rejected with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
+  that a node rejected, without applying it, with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
 - The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
 - Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
 
@@ -58,7 +58,7 @@ from kvbus.wire.cbor import CborError, decode_map
 Routing = Literal["topology", "direct"]
 
 MARGIN_SECONDS = 0.25
-"""How long after the deadline the client times out. The node's own timeout reply is more informative."""
+"""How long the client waits beyond the deadline, so that the node's more informative timeout error can arrive."""
 SWEEP_SECONDS = 0.025
 """How often the I/O layer should call ``sweep`` while operations are pending."""
 REQUEST_BYTES = 16 << 20
@@ -90,7 +90,10 @@ def _is_pinned(operation: Operation) -> bool:
 
 
 def _is_about_connection(error: ClientError) -> bool:
-    """Return whether the retry policy handles ``error`` for a watch. The watch handles all other errors itself."""
+    """Return whether ``error`` is retried by the client's retry policy even if the request belongs to a watch.
+
+    A watch handles all other errors itself.
+    """
     return isinstance(error, Overloaded) or error.details.get("cause") == WITHDRAWN
 
 
@@ -179,7 +182,10 @@ class ClientMachine:
         return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
 
     def connect_to_members(self, topology: Fields) -> None:
-        """With direct routing, connect to all members for the watches. Other requests still go only to the seeds."""
+        """With direct routing, connect to all members so that watches can reach them.
+
+        Other requests still go only to the seeds.
+        """
         if self._direct:
             with suppress(MalformedReply):
                 table = RoutingTable.from_reply(topology)
@@ -281,7 +287,10 @@ class ClientMachine:
         self._apply_topology(now)
 
     def outdated(self) -> list[str]:
-        """Return the addresses that need a new connection and have no request in flight other than a watch's."""
+        """Return the addresses whose connection has outdated credentials and can be replaced now.
+
+        A connection can be replaced when all its requests in flight belong to watches.
+        """
         asked = {each.address for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0])}
         return [address for address in self.links.outdated if address not in asked]
 
@@ -333,7 +342,7 @@ class ClientMachine:
         self._unblock_each([operation for operation in queued if operation.kind == TXN])
 
     def close(self) -> None:
-        """Fail all pending operations. The failure is definite unless the operation is in flight. Stop all watches."""
+        """Stop all watches and fail all pending operations. Operations in flight fail with an unknown outcome."""
         self.watches.close()
         for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
             operation.settle(Unreachable("the client was closed before the request was sent"))
@@ -364,14 +373,18 @@ class ClientMachine:
             self._delayed = [operation for operation in self._delayed if operation.due > now]
 
     def _has_room(self) -> bool:
-        """Return whether an eighth of the in-flight window is free, which makes batching more frames worthwhile."""
+        """Return whether at least an eighth of ``MAX_FRAMES_IN_FLIGHT`` is free.
+
+        With less, a flush is not worthwhile.
+        """
         return len(self._in_flight) <= MAX_FRAMES_IN_FLIGHT * 7 // 8
 
     def _merged(self, coordinators: Coordinators, now: float) -> Sequence[int]:
-        """Return which replica sets share frames.
+        """Map each replica set to the replica set whose frames it shares.
 
-        No sets do while an owner is unusable. A frame has one reply, so a set without a quorum would delay the other
-        sets and mark their results as degraded.
+        While any node that owns a partition is unusable, return an empty sequence, so that no frames are shared. A
+        frame has only one reply. A replica set without a quorum would therefore delay the results of the other sets in
+        its frame and mark them as degraded.
         """
         table = coordinators.table
         if all(self.links.is_usable(address, now) for address in table.holders or table.members):

@@ -1,11 +1,12 @@
 """Runs all watches of one client over that client's connections. It uses no socket, thread or clock.
 
-A watch divides the partitions among a few nodes. A *feed* is the part of a watch that follows one node, and
+A watch divides the partitions among a few nodes. A *feed* is the part of a watch that polls one of these nodes, and
 :class:`kvbus.client.api.watch.NodeWatch` decides what a feed requests. If the client has no connection to a feed's
 node, a connected node relays the requests.
 
-Each feed has at most one request in flight, and all feeds share one window of requests. A feed pauses while its watch's
-buffer is full. The node's change log and the resynchronization make up for the pause.
+Each feed has at most one request in flight, and all feeds together have at most ``MAX_REQUESTS``. A feed pauses while
+its watch has too many unread changes. Afterwards, the feed catches up from the node's log of recent changes. If that
+log has overflowed, the feed reads all watched keys again.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ logger = logging.getLogger("kvbus.client")
 MAX_BUFFERED = 1000
 """The number of unread changes at which a watch pauses. Each feed may add one more batch."""
 MAX_REQUESTS = 4096
-"""The window of requests in flight. It is half of the client's limit and half of a node's limit per connection."""
+"""The maximum number of watch requests in flight: half the client's limit, and half a node's limit per connection."""
 _CROWDED_WAIT_MS = 250
-"""The longest wait of a long poll while the feeds outnumber the window and must take turns."""
+"""The longest wait of a long poll while the feeds must take turns because of ``MAX_REQUESTS``."""
 _CHECK_SECONDS = 0.02
 _REPEAT_SECONDS = 0.02
 """The minimum interval between two requests for the topology."""
@@ -87,7 +88,7 @@ _Exchange = Generator[tuple[str, RequestParams] | None, Fields, None]
 
 
 class _Feed:
-    """The part of a watch that follows one node. ``address`` is that of the node, or that of its relay."""
+    """The part of a watch that polls one node. Requests go to ``address``, which may belong to a relaying node."""
 
     steps: _Exchange
 
@@ -115,7 +116,8 @@ class _Running:
         # When to assign the partitions that have no feed. It is None while every partition has one.
         self.plan_at: float | None = 0.0
         self.pause = _PAUSE_SECONDS
-        # Since when some partition has lacked a feed that has received a reply, or None if no partition lacks one.
+        # The time at which the watch stalled, or None. A watch is stalled until every partition has a feed that has
+        # received a reply.
         self.stalled_since: float | None = None
         self.error: ClientError | None = None
         self.has_warned = False
@@ -139,7 +141,7 @@ class Watches:
         self._ready: deque[_Feed] = deque()
         self._requests: list[Operation] = []
         self._in_flight = 0
-        # The latest pair of replies to hello and topology, which all watches share, and the pair that is arriving.
+        # The latest replies to "hello" and "topology", which all watches share. ``_arriving`` collects the next two.
         self._description: dict[str, Fields] = {}
         self._arriving: dict[str, Fields] = {}
         self._asked_at = self._described_at = -inf
@@ -173,7 +175,10 @@ class Watches:
         return self._held_since is not None and any(not (each.has_started or each.is_over) for each in self._holding)
 
     def holds(self, now: float) -> bool:
-        """Return whether new operations must wait, so that a starting watch does not take them for initial values."""
+        """Return whether new operations must wait for a watch to start.
+
+        Otherwise the watch could mistake their writes for initial values and not report them.
+        """
         if not self._holding:
             return False
         if self._held_since is None:
@@ -190,7 +195,7 @@ class Watches:
     def step(self, now: float) -> list[Operation]:
         """Process the outcomes that have arrived, and return the requests to send."""
         if now > self._now + LAG_SECONDS:
-            # Nobody has called the blocking client, or the event loop was blocked.
+            # The last step was long ago, because the blocking client was not in use or the event loop was blocked.
             for running in self.running:
                 if running.state is not None:
                     running.state.lagged_at = now
@@ -231,7 +236,7 @@ class Watches:
         if running.plan_at is not None:
             if running.stalled_since is None:
                 running.stalled_since = now
-            # A new watch reuses a recent description of the cluster. After a failure, a watch needs a new one.
+            # A new watch may reuse a recent topology. After a failure, a watch must fetch the topology again.
             running.plan_at = running.plan_at or now - _REUSE_SECONDS
             if self._described_at >= running.plan_at:
                 self._plan(running)
@@ -325,7 +330,7 @@ class Watches:
                 params = feed.owner.watch.params.with_fields((("keys", keys), *(relay or (("with_ttl", True),))))
                 reply = yield "watch" if relay else "mget", params
                 found = outcomes("get", len(keys), True, {**reply, "ok": True})
-                # If the reply had no room for some values, read again from the first of them.
+                # If the reply had no room for some values, the next request starts at the first omitted key.
                 full = (index for index, each in enumerate(found) if index and isinstance(each, TooLarge))
                 results += found[: next(full, None)]
             operations = steps.send(results)
@@ -380,7 +385,8 @@ class Watches:
                     each.has_caught_up = False
                 watch.add_heartbeat()
             feed.request = next(feed.steps)
-        # Without initial values, a write could still be mistaken for one until all of them have been read.
+        # With ``initial=False``, the watch starts only when all initial values have been read and skipped. Until then,
+        # a new write could be mistaken for an initial value and be skipped too.
         watch.has_started = watch.is_initial or len(running.begun) == running.partitions
         self._ready.append(feed)
 

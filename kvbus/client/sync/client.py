@@ -42,7 +42,7 @@ class Client(BlockingOperations):
         deadline_ms: The timeout in milliseconds for operations that do not set one.
         routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the first
             reachable address.
-        packing: Whether operations that are issued together are batched into shared frames.
+        packing: Whether operations that are issued together are batched into shared requests.
         expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
             belong to the cluster of the first node that the client uses.
         key: The path of the credentials file for a secured cluster. The default is the value of the environment
@@ -75,7 +75,8 @@ class Client(BlockingOperations):
         self._routing: Routing = routing
         self._key = key
         self._closed = False
-        # Keyed by process id. If another thread holds the lock during a fork, the child's copy stays locked forever.
+        # A forked child needs its own poller, so the pollers are keyed by process id. If another thread holds a
+        # poller's lock during a fork, the child's copy of that lock is never released.
         self._pollers = {os.getpid(): SharedPoller()}
         self._connect()
 
@@ -98,7 +99,7 @@ class Client(BlockingOperations):
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
-            packing: Whether operations that are issued together are batched into shared frames.
+            packing: Whether operations that are issued together are batched into shared requests.
             expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
                 must belong to the cluster of the first node that the client uses.
             key: The path of the credentials file for a secured cluster. The default is the value of the environment
@@ -133,7 +134,7 @@ class Client(BlockingOperations):
         follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
         are unreachable. The watch then logs a warning and keeps trying.
 
-        The call returns when the watch has started, so the watch covers every later write.
+        The call returns when the watch has started, so the watch reports every later write.
 
         Args:
             prefix: The key prefix. The default matches all keys.
@@ -184,7 +185,7 @@ class Client(BlockingOperations):
             return
         turns = self._pollers[self._process]
         if turns.is_nested:
-            # This is a signal handler. The interrupted call closes the connections.
+            # A signal handler has interrupted a call on this thread. That call will close the connections.
             return
         call = Call(())
         try:
@@ -317,14 +318,18 @@ class Client(BlockingOperations):
                 take(connection)
         self._machine.sweep(monotonic())
         self._wiring.reconcile()
-        # The descriptor is edge-triggered and signals events only after the socket was once found empty.
+        # Read new connections once, because an edge-triggered descriptor signals nothing until a read has found it
+        # empty.
         opened, self._opened = self._opened, []
         for connection in opened:
             if not connection.socket.closed:
                 self._wiring.read_events(connection)
 
     def _exchange(self) -> None:
-        """Send all ready requests and read any replies, since sending can consume a descriptor's read signal."""
+        """Send all ready requests and read any replies.
+
+        A send can clear the descriptor's read signal, so a later poll might not report these replies.
+        """
         while readable := [connection for connection in self._wiring.transmit() if connection.readable()]:
             for connection in readable:
                 self._wiring.read_replies(connection)

@@ -12,10 +12,10 @@ from kvbus.client.sync.modify_queues import KeyQueues
 
 
 class ModifyLocks:
-    """The threads of one process that are in ``modify``. Calls on the same key run in arrival order.
+    """The per-key locks of one process. ``modify`` calls on the same key run in arrival order.
 
-    A nested call on the same thread, from a merge function or a signal handler, does not wait. Waiting could deadlock,
-    because the holder of the key's lock may be waiting for this thread.
+    A merge function or a signal handler may call ``modify`` while its thread is already in ``modify``. Such a nested
+    call does not wait for the lock. Waiting could deadlock, because the lock's holder may be waiting for this thread.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class ModifyLocks:
         mine = Lock()
         mine.acquire()
         try:
-            # Register the thread first, so that a signal handler does not try to acquire the guard from here on.
+            # Register the thread first. A signal handler's call then counts as nested and does not wait for ``_guard``.
             self._threads.add(thread)
             with self._guard:
                 has_turn = self._queues.join(turn.place, mine)
@@ -44,7 +44,7 @@ class ModifyLocks:
                 begun = clock()
                 yield clock() - begun if mine.acquire(timeout=turn.max_wait_seconds) else None
         finally:
-            # If the process has forked in the meantime, the guard may be held by a thread that the child does not have.
+            # Skip this in a forked child, where ``_guard`` may be locked by a thread that exists only in the parent.
             if os.getpid() == self._process:
                 self._leave(turn, mine)
             self._threads.discard(thread)

@@ -1,4 +1,4 @@
-"""The operations of a blocking client, independent of the transport. Concrete clients derive from this class."""
+"""The base class of the blocking clients, which implements their operations independently of the transport."""
 
 from __future__ import annotations
 
@@ -82,12 +82,12 @@ class BlockingOperations(ABC):
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
             value: The value. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are replaced, and concurrent
-                writes remain as siblings. None replaces all versions. ``b""`` replaces no live version.
+            ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
+                and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
 
         Returns:
-            The acknowledgement, whose ``ctx`` covers this write.
+            The acknowledgement, whose ``ctx`` records this write.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
@@ -115,12 +115,12 @@ class BlockingOperations(ABC):
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that it covers are deleted. None deletes
-                all versions.
+            ctx: The causal context from an earlier reply. Only the versions that this context records are deleted.
+                None deletes all versions.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
 
         Returns:
-            The acknowledgement, whose ``ctx`` covers this deletion.
+            The acknowledgement, whose ``ctx`` records this deletion.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
@@ -176,7 +176,7 @@ class BlockingOperations(ABC):
         id: Text | None = None,
         **options: Unpack[TxnOptions],
     ) -> TxnReply:
-        """Atomically check revisions, and read and write keys that share a tag (CP keyspaces only).
+        """Atomically check, read and write several keys that share a hash tag (CP keyspaces only).
 
         Args:
             expect: The revision that each key must have. 0 requires that the key does not exist.
@@ -206,7 +206,7 @@ class BlockingOperations(ABC):
     def transact(
         self, fn: Callable[[Transaction], T], *, id: Text | None = None, **options: Unpack[TransactOptions]
     ) -> T | None:
-        """Run ``fn`` as a transaction on keys that share a tag (CP keyspaces only).
+        """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
 
         The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
         again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
@@ -331,7 +331,7 @@ class BlockingOperations(ABC):
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
 
-        If the cluster does not support this yet, the call writes the value again, which creates a new version.
+        If the nodes do not support ``touch``, the call writes the value again, which creates a new version.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
@@ -363,8 +363,9 @@ class BlockingOperations(ABC):
     ) -> Entries:
         """Iterate over the keys that start with ``prefix``, one partition after another.
 
-        The keys are sorted if they share a partition: the keyspace has the placement ``one``, or it has ``tags`` and
-        the prefix contains a complete ``{tag}``. Only such a scan accepts ``start``, ``end`` and ``reverse``.
+        The keys are sorted only if they are all in one partition. This is always true in a keyspace with the placement
+        ``one``. With the placement ``tags``, it is true if the prefix contains a complete ``{tag}``. Only a sorted scan
+        accepts ``start``, ``end`` and ``reverse``.
 
         Args:
             prefix: The key prefix. The default matches all keys.

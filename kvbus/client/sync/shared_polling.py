@@ -50,7 +50,7 @@ class Call:
         self._wakeups.put(None)
 
     def wait(self) -> None:
-        """Wait for a wake-up. The wait has a timeout, because a signal handler may have interrupted the notifier."""
+        """Wait for a wake-up. The wait times out, because a signal may interrupt the thread that should send it."""
         with suppress(Empty):
             self._wakeups.get(timeout=_RECHECK_SECONDS)
 

@@ -26,7 +26,8 @@ _PROBE_TIMEOUT_SECONDS = 2.0
 _GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03"
 _MECHANISM_AT, _MECHANISM_ENDS = 12, 32
 _PLAIN, _ENCRYPTED = "NULL", "CURVE"
-# A node that is stopping may also close the connection, but not repeatedly.
+# The number of closed connections that indicates a wrong cluster key. A node that is stopping also closes connections,
+# but not repeatedly.
 _HANG_UPS = 3
 
 _UNKNOWN_KEY = "the node does not know this client's key; add it to the nodes' clients.toml"
@@ -67,7 +68,7 @@ class Credentials:
         self._probes: dict[str, Thread] = {}
 
     def apply_to(self, connecting: zmq.Socket[bytes]) -> None:
-        """Set a socket's CURVE keys. During a rotation of the cluster key, attempts alternate between its keys."""
+        """Set a socket's CURVE keys. While the cluster key is being rotated, calls try each cluster key in turn."""
         if self._path is None:
             return
         key = client_key(self._path)

@@ -108,7 +108,10 @@ class SocketPool:
             self._next_attempt_at = monotonic() + self.poll_timeout()
 
     def poll_timeout(self) -> float:
-        """Return the poll timeout in seconds. It is short during a DNS lookup, whose completion signals no event."""
+        """Return the poll timeout in seconds.
+
+        The timeout is short during a DNS lookup, because the end of a lookup does not wake the poll.
+        """
         if not self._attempts:
             return SWEEP_SECONDS
         now = monotonic()
@@ -179,7 +182,10 @@ class SocketPool:
         self._attempt(attempts)
 
     def _attempt(self, attempts: AddressRotation) -> None:
-        """Connect to a node's next IP address when due. For a host name, also move on from a rejected connection."""
+        """Connect to a node's next IP address if an attempt is due.
+
+        If a host name led to a node whose handshake was rejected, that connection is replaced too.
+        """
         address, now = attempts.address, monotonic()
         is_connected = address in self.connections
         if is_connected and not (attempts.is_named and self.machine.links.is_refused(address)):
@@ -205,8 +211,8 @@ class SocketPool:
     def _open_context(self) -> zmq.Context[zmq.Socket[bytes]]:
         if self._context is None:
             self._context = zmq.Context()
-            # Terminating a context blocks on its open sockets, so this finalizer closes them first. It does not run at
-            # process exit, when a thread may still be using them.
+            # Terminating a context blocks until its sockets are closed, so this finalizer closes the sockets first. The
+            # finalizer is disabled at process exit, because another thread may still be using the sockets.
             end = finalize(self, _close_all, os.getpid(), self._context, self.connections)
             end.atexit = False
             self._end = end
