@@ -176,7 +176,8 @@ class _Checker:
         if isinstance(cluster.replicas, dict):
             places = sorted({member.dc for member in members})
             if cluster.join is not None:
-                # Only the cluster knows the other members' data centres, and whether this node is a returning witness.
+                # A joining node cannot validate ``replicas``. Only the cluster knows the other members' data centres,
+                # and whether this node is a returning witness.
                 return cluster.replicas
             for dc in cluster.replicas:
                 if dc not in places:
@@ -190,7 +191,10 @@ class _Checker:
         return cluster.replicas
 
     def _leader_dc(self, members: tuple[Member, ...]) -> str:
-        """Return the preferred data centre for leaders. A joining node cannot validate it against the members yet."""
+        """Return the preferred data centre for Raft leaders.
+
+        A joining node does not know the members yet, so it does not check that the data centre exists.
+        """
         wanted, places = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
         if wanted is not None and wanted not in places and self._settings.cluster.join is None:
             problem = f"no member is in {wanted!r}, only in {', '.join(places)}; correct this or the members' dc"

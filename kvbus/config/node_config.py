@@ -48,7 +48,7 @@ class NodeConfig:
     keyspaces: Mapping[str, Keyspace]
     raft_groups: int | None = None
     copysets: bool = False
-    """Whether replicas are placed in few replica sets; see :mod:`kvbus.core.placement.copysets`."""
+    """True if partitions share as few distinct replica sets as possible; see :mod:`kvbus.core.placement.copysets`."""
     leader_dc: str = ""
     """The preferred data centre for the leaders of CP keyspaces, or empty for no preference."""
     engine: str = "lsm"
@@ -66,7 +66,9 @@ class NodeConfig:
     join: tuple[str, ...] = ()
     """The client addresses of the members that a new node contacts to join the cluster."""
     rejoin: bool = False
-    """Whether a node that the cluster has removed empties its data directory at startup and joins as a new member."""
+    """If True and the cluster has removed this node, the node empties its data directory at start-up and joins
+    again.
+    """
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
     configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])

@@ -24,7 +24,8 @@ _ADDRESSES = ("client", "peer", "gossip")
 class _Setting(NamedTuple):
     """A setting with its value in the file and the value that is in effect.
 
-    If no earlier value of the file was recorded, ``original`` is taken as that earlier value.
+    ``original`` is the value that the file is assumed to have had before any edit. It is used only if no earlier start
+    of the node recorded the file's value.
     """
 
     name: str
@@ -98,7 +99,8 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
     for name, keyspace in config.keyspaces.items():
         if document.generation_of(name):
-            # The keyspace was dropped. Its section must stay in the file, because the peer handshake compares it.
+            # The keyspace was dropped. Do not advise removing its section: the peer handshake still compares the
+            # keyspaces in the nodes' files.
             continue
         for key in mode_capabilities(keyspace.mode).settings:
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
@@ -107,7 +109,10 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
 
 
 def _membership(config: NodeConfig, document: Document) -> Iterator[str]:
-    """Warn about edits to the settings from which an empty data directory derives the first topology."""
+    """Warn about edits to ``replicas`` and ``initial_members``.
+
+    A node with an empty data directory computes the cluster's first topology from these settings.
+    """
     if config.join:
         return
     if document.founding_replicas and config.replicas == document.replicas:
@@ -119,7 +124,7 @@ def _membership(config: NodeConfig, document: Document) -> Iterator[str]:
     for name in listed:
         if name not in known:
             yield f"[cluster] initial_members lists {name}, which is not a member; start {name} with [cluster] join"
-    # The founders are the first entries. A later entry may reuse the name of one that has left.
+    # The initial members are the first entries. A later entry may reuse the name of a member that has left.
     for entry in document.entries[: len(document.founders)]:
         if not entry.is_gone and (name := entry.member.name) not in listed:
             yield f"[cluster] initial_members omits {name}, which is still a member; run kvbus leave {name}"

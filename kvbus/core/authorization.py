@@ -20,7 +20,10 @@ WITHDRAWN = "withdrawn"
 
 
 class Grant:
-    """The permissions of the client ``name``: a role that applies to ``keyspaces``, or to all if that is None."""
+    """The permissions of the client ``name``.
+
+    The client has ``role`` in each of ``keyspaces``. If ``keyspaces`` is None, it has the role in all keyspaces.
+    """
 
     __slots__ = ("_operations", "keyspaces", "name", "role")
 

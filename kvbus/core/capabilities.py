@@ -24,7 +24,7 @@ class Capabilities:
     Attributes:
         settings: The members of ``CONSISTENCY_SETTINGS`` that the mode's keyspaces accept.
         replicas: The maximum number of owners that store a key, in preference order. None means that it is unknown.
-        opens_keyspaces: Whether the mode implements ``Mode.open``. Otherwise, a command can add only the mode's first
+        opens_keyspaces: Whether the mode implements ``Mode.open``. If not, a command can add only the mode's first
             keyspace and cannot change any.
         drops_keyspaces: Whether the mode implements ``Mode.drop`` and can run without any keyspace.
         supports_placement: Whether the mode follows ``Keyspace.placement`` and the ranges of ``ScanRequest``.
@@ -107,14 +107,15 @@ BUILT_IN: Mapping[str, Capabilities] = {
         uses_rev_base=True,
     ),
 }
-"""The modes that every released version has.
+"""The capabilities of the AP and CP modes, which every released version has.
 
-They are listed here because older nodes do not report them, and because commands start faster without the plug-ins.
+They are listed here for two reasons. Older nodes do not report capabilities, and commands start faster if they need not
+import the plug-ins.
 """
 
 
 def default_capabilities(mode: str) -> Capabilities:
-    """Return the capabilities of ``mode`` if neither its plug-in nor a node reports any."""
+    """Return the capabilities to assume for ``mode`` when neither its plug-in nor a node reports any."""
     return BUILT_IN.get(mode, Capabilities())
 
 

@@ -107,7 +107,10 @@ def _unpack_present(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[
 
 @lru_cache(maxsize=2048)
 def _u32_layout(count: int) -> Struct:
-    """Return the layout of ``count`` u32 values. The cache of ``struct`` is cleared whenever it has 100 entries."""
+    """Return a cached ``Struct`` for ``count`` u32 values.
+
+    The ``struct`` module's own cache is too small, because it is cleared whenever it reaches 100 formats.
+    """
     return Struct(f"<{count}I")
 
 

@@ -21,7 +21,8 @@ def may_drop_range(engine: Engine) -> bool:
     """Return whether a step may call ``engine.drop_range`` now. If not, the caller must try again in a later step.
 
     ``drop_range`` commits all queued batches. If that commit failed, the rest of the step would not notice the
-    rollback, so no batch may be in flight. On a busy node, that is only ever the case while commits block.
+    rollback. The call is therefore allowed only when all batches are already durable. A busy node never reaches that
+    state while it fsyncs in the background, so this function asks the engine to switch to blocking commits.
     """
     if engine.applied_lsn <= engine.durable_lsn:
         return True
@@ -45,7 +46,7 @@ class CommitWaiters:
         self._waiting.append((lsn, act))
 
     def when_synced(self, act: Durable, now: float, out: Effects) -> None:
-        """Run ``act`` as soon as every write that is now visible is durable, or immediately if that is already so."""
+        """Run ``act`` once every write that reads can see now is durable. If all are durable, run it immediately."""
         unsynced = self.unsynced()
         if unsynced is None:
             act(True, now, out)

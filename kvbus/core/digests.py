@@ -11,7 +11,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.ports.engine import Engine
 
 _DIGEST_BYTES = 8
-# This sorts after every key of a partition, because keys are shorter.
+# This bound sorts after every key of a partition, because all keys are shorter than it.
 _AFTER_ALL_KEYS = b"\xff" * 2048
 
 

@@ -28,13 +28,14 @@ class DroppedData:
         self._check_at = -inf
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Remove the records if a check is due. Call this before the modes write anything in the tick."""
+        """Remove the records if a check is due. In each step of the node, call this before the modes write anything."""
         engine = self._engine
         if tick.is_renewed:
             self._check_at = tick.now
         if tick.now < self._check_at or engine.read_only:
             return
-        # Look for records first, because waiting for ``drop_range`` makes the node's commits block.
+        # Check first whether any records are left, because ``may_drop_range`` can switch the node to slower, blocking
+        # commits.
         left = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
         if left and not may_drop_range(engine):
             out.wake(tick.now + _RETRY_SECONDS)

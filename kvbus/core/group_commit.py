@@ -1,7 +1,8 @@
-"""Group commit: the link between a node's steps and its engine's commits, shared by the runtime and the simulator.
+"""Group commit, which lets many writes share one fsync. The runtime and the simulator both use this module.
 
-At most one fsync of the log is in flight. The node keeps stepping meanwhile, and the writes of those steps share the
-next fsync. A commit blocks the node instead if the engine or one of the modes does not support this.
+A node runs in *steps*, each of which processes one batch of input, called a *tick*. At most one fsync of the commit log
+is in flight. The node keeps running steps meanwhile, and the writes of those steps share the next fsync. If the engine
+or one of the modes does not support background fsyncs, each commit blocks the node instead.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from kvbus.ports.mode import Mode
 class GroupCommit:
     """Starts the commits that steps request, and reports their results in later ticks.
 
-    Every method may raise ``OSError``, which is fatal. ``modes`` is the node's own mapping, which may grow.
+    Every method may raise ``OSError``, which is fatal. ``modes`` is shared with the node, which adds an item when it
+    starts a new mode.
     """
 
     def __init__(self, engine: Engine, modes: Mapping[str, Mode], syncer: Syncer) -> None:
@@ -72,7 +74,10 @@ class GroupCommit:
                 self._rollback = Rollback(self._engine.durable_lsn, str(error))
 
     def begin(self, *, is_requested: bool) -> None:
-        """Start the next fsync unless one is in flight. Call this after a step that requested or received a commit."""
+        """Start the next fsync unless one is in flight.
+
+        Call this after a step that requested a commit or was given the result of one.
+        """
         if (engine := self._background) is not None:
             engine.begin_commit()
             if is_requested and not engine.is_syncing:

@@ -20,7 +20,7 @@ ENGINE_HEAD_BYTES = 6
 AFTER_ALL = b"\xff" * 1025
 """A bound that sorts after every suffix of a user key, because user keys have at most 1024 bytes."""
 AFTER_KEYS = AFTER_ALL[:-1] + b"\0"
-"""A lower bound that also sorts after all user keys. A mode's internal records lie between it and ``AFTER_ALL``."""
+"""A bound between the user keys and a mode's internal records, which sort from here up to ``AFTER_ALL``."""
 BEHIND_ALL = AFTER_ALL
 """An alias of ``AFTER_ALL`` for plug-ins."""
 
@@ -44,7 +44,8 @@ def space_of(name: str, generation: int = 0) -> int:
     """Return the keyspace's number in engine keys: the top 32 bits of MurmurHash3_x64_128 of its name.
 
     A hash, unlike a counter, lets nodes agree on the number without a catalogue. The configuration rejects two names
-    that have the same number. A ``generation`` above 0 is hashed too, so a reused name never sees dropped records.
+    that have the same number. ``generation`` counts the dropped keyspaces of this name. If it is above 0, it is hashed
+    too, so a new keyspace never sees the records of a dropped one.
     """
     text = f"{name}\0{generation}" if generation else name
     return mmh3.hash64(text.encode(), 0, True, signed=False)[0] >> 32
@@ -115,7 +116,10 @@ class Keyspace:
 
     @property
     def layout(self) -> str:
-        """The mode, followed by the placement unless it is the default. A joining node must agree on both."""
+        """The mode, followed by the placement if that is not the default.
+
+        A joining node must have the same value as the cluster.
+        """
         return self.mode if self.placement == "keys" else f"{self.mode} {self.placement}"
 
     def with_copies(self, copies: int) -> Keyspace:

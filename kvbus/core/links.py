@@ -10,9 +10,10 @@ silent  a response is outstanding, and      Frames are still sent, but requests 
         ``silent_after`` seconds
 ======  ==================================  ===============================================================
 
-A peer whose disk has stalled keeps sending frames. A peer is therefore also silent if it has acknowledged no write for
-``silent_after`` seconds, until it acknowledges one or answers a probe. It answers a probe only after its own fsync.
-Reads prefer other replicas, but still wait for such a peer, because most reads do not need its disk.
+A peer whose disk has stalled keeps sending frames. A peer therefore also becomes silent if it was sent a write and has
+acknowledged none for ``silent_after`` seconds. It stays silent until it acknowledges a write or answers a probe, which
+it does only after an fsync. Reads prefer other replicas to such a peer. A read that is sent to the peer does wait for
+the response, because most reads do not need the disk.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ class PeerLink:
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
         self.owed = 0
-        # The byte counts start when the link comes up. About once per MiB, ``marks`` records a batch id and the bytes
-        # sent up to that batch.
+        # ``sent_bytes`` and ``taken_bytes`` count the bytes of writes that were sent and acknowledged since the link
+        # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
         self.sent_bytes = self.taken_bytes = 0
         self.marks: deque[tuple[int, int]] = deque()
         # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
@@ -63,7 +64,7 @@ class PeerLink:
         self._fresh = 0
 
     def observe(self, seconds: float, hedge_floor: float) -> None:
-        """Record a response time, and periodically set ``hedge_after`` to the 99th percentile of recent ones."""
+        """Record a response time, and periodically set ``hedge_after`` to the 99th percentile of recent times."""
         if len(self._samples) < _SAMPLES:
             self._samples.append(seconds)
         else:
@@ -89,8 +90,8 @@ class Links:
         hedge_floor: The minimum delay in seconds before a read is hedged.
         hedge_first: The delay in seconds that applies until enough response times have been measured.
         waiting_bytes: The backpressure limit. A peer with more unacknowledged bytes of writes receives no further
-            writes until its backlog has fallen to half of the limit. Writes would otherwise queue up on one of the
-            nodes.
+            writes until its backlog has fallen to half of the limit. Without the limit, writes for a slow peer would
+            pile up in the memory of the sender or the peer.
         dc: This node's data centre. Replicas in it are preferred.
     """
 
@@ -144,9 +145,10 @@ class Links:
         self._up = self._up | 1 << peer if is_up else self._up & ~(1 << peer)
 
     def fenced(self, reason: str) -> None:
-        """Record that a peer has rejected this node, and stop serving clients unless another peer has accepted it.
+        """Record that a peer has rejected this node in a handshake.
 
-        Writes to a node that no peer accepts would never be replicated.
+        If no peer has accepted this node since it started, the node stops serving clients, because their writes would
+        never be replicated.
         """
         if not (self._was_accepted or self._has_left):
             self.rejected_reason = f"no other member has accepted this node: {reason}"
@@ -168,7 +170,10 @@ class Links:
         return mask
 
     def readable(self, now: float) -> int:
-        """Return a bit mask of the nodes that reads wait for: the responsive ones, and those with a stalled disk."""
+        """Return a bit mask of the nodes that reads wait for.
+
+        It includes peers that are silent only for a stalled disk.
+        """
         mask = self._up
         for peer, link in enumerate(self._links):
             if now >= link.silent_at:

@@ -49,7 +49,10 @@ from kvbus.ports.mode import Mode, ModeContext
 
 PROTOCOL_VERSION = 1
 STOP_JOB = "stop"
-"""The job in the first tick after ``Node.stopping`` is set. From then on, modes count their handoffs as pending."""
+"""The job that the modes receive in the first tick after ``Node.stopping`` is set.
+
+From then on, modes include their unfinished handoffs in ``pending()``, so that the shutdown waits for them.
+"""
 REPAIR_NOW = "repair now"
 """The job that ``admin.repair`` passes to the modes."""
 _STARTUP_WAIT_SECONDS = 2.0
@@ -140,7 +143,8 @@ class Node:
         self.limits = context.limits
         self.metrics = context.metrics
         self.stopping = self._is_closed = False
-        # True until the first links are up. Without peers, the node could report keys as absent that others have.
+        # True until the links to the peers are up. Without its peers, the node could report a key as absent although
+        # other replicas have it.
         self.starting = True
         self._startup_deadline = inf
         self._held_requests: list[RequestColumns] = []
@@ -151,7 +155,8 @@ class Node:
         self._relay = relay
         self._exports = Exports(context, self.modes, self.capabilities)
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
-        # The newest LSN at the time when the modes had finished rebuilding.
+        # The newest log sequence number (LSN) when the modes finished rebuilding. The rebuild is complete once this LSN
+        # is durable.
         self._rebuilt_lsn: Lsn | None = None
         self._gate = protocols.gate
         # Maps each refused kind of operation to the reason. It is empty unless a connected member runs an older
@@ -189,7 +194,8 @@ class Node:
             if frame[:1] in _NODE_KINDS:
                 is_about_members = True
         if former := senders & ~self.topology.living:
-            # A force-removed node may still be connected. Its old records would bring deleted keys back.
+            # Drop data frames from former members. A force-removed node may still be connected, and its old records
+            # would bring deleted keys back.
             tick.frames = [(peer, frame) for peer, frame in tick.frames if not former >> peer & 1 or frame[:1] in KINDS]
         if is_about_members and self._relay is not None:
             self._relay.receive(tick, out)
@@ -201,7 +207,7 @@ class Node:
                 self._update_keyspaces(tick, out)
                 self._update_gate()
             for member in range(count, len(self.topology.members)):
-                # A new member gets the full number of gossip rounds before it is suspected.
+                # Treat a new member as alive now, so that it is not suspected before it could send a heartbeat.
                 self.gossip.record_link_up(NodeIndex(member))
         if self.topology.dropped_spaces:
             self._dropped_data.step(tick, out)
@@ -261,7 +267,7 @@ class Node:
     def _reject_dropped(self, out: Effects, requests: list[RequestColumns]) -> list[RequestColumns]:
         """Reject the operations that were parsed for a keyspace that no longer exists, and return the others.
 
-        If the name has been reused in the same mode, the operations are valid for the new keyspace.
+        If a new keyspace has the same name and mode, the operations are kept and apply to the new keyspace.
         """
         kept: list[RequestColumns] = []
         for columns in requests:
@@ -298,7 +304,7 @@ class Node:
                 out.fail(scan.call, error)
 
     def _start_held_operations(self, held: HeldOperations, tick: Tick, out: Effects) -> None:
-        """Start the operations that waited for this step's replies. Repeat as long as new replies release more."""
+        """Start the operations that waited for this step's replies. Repeat while their replies unblock others."""
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
@@ -312,7 +318,7 @@ class Node:
 
     def _step_gossip(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)
-        # A process that no peer accepts must not send heartbeats in the member's name.
+        # If no peer accepts this process, it must not send heartbeats, which would make the member look alive.
         if GOSSIP_JOB in tick.jobs and not self.links.rejected_reason:
             out.published += self.gossip.run_round(self.topology, self.links.reachable())
 
@@ -376,7 +382,7 @@ class Node:
         return found
 
     def _split(self, tick: Tick) -> dict[str, Tick]:
-        """Split the tick by mode. Every mode receives the link, silence and persistence events."""
+        """Split the tick into one tick per mode. Every mode receives the events about links and commits."""
         parts: dict[str, Tick] = {}
         for name in self.modes:
             part = parts[name] = Tick(tick.now, tick.wall_ms)
@@ -399,7 +405,8 @@ class Node:
     def _hold_during_startup(self, tick: Tick, out: Effects) -> None:
         """Queue client requests until this node is connected to all other members or the start-up wait times out.
 
-        The node also waits for a newer topology that a member is known to have, since it may have dropped a keyspace.
+        If a member is known to have a newer topology, the node also waits to receive that topology, because a keyspace
+        may have been dropped in it.
         """
         self._startup_deadline = min(self._startup_deadline, tick.now + _STARTUP_WAIT_SECONDS)
         self.starting = (

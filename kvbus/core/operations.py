@@ -22,9 +22,9 @@ class OperationSpec(NamedTuple):
         scope: What the operation addresses. A mode serves ``key``, ``batch`` and ``range`` operations, and the node
             serves ``node``, ``membership``, ``fault`` and ``backup`` operations. Every mode rejects a ``reserved`` one.
         role: The lowest role that permits the operation. ``any`` also ignores a client's keyspace restrictions.
-        arguments: The request fields that set no option. Every operation also accepts ``COMMON_FIELDS``.
+        arguments: The request fields that are not options. Every operation also accepts ``COMMON_FIELDS``.
         options: The other request fields. Each mode declares which of them it supports.
-        write_fields: The fields without which a request only reads, and needs only the role ``read``.
+        write_fields: The fields that make a request a write. A request with none of them needs only the role ``read``.
         is_write: Whether the operation changes keys. A client never resends a write that may have reached a node.
         reply: The shape of the reply: values with a version token, only a version token, the integer ``number``, the
             result of a transaction, or a map that the client returns without decoding it.
@@ -109,7 +109,8 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "watch": OperationSpec(
         "node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys", "placement")
     ),
-    # Every client needs the handshake and the topology first, and kvbus status needs the list of active faults.
+    # Any role may use the next operations. Every client starts with the handshake and the topology, and kvbus status
+    # needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
     "ping": OperationSpec("node", "any"),
     "topology": OperationSpec("node", "any", ("epoch",)),

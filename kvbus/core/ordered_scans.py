@@ -13,7 +13,9 @@ from kvbus.errors import BadRequest
 
 
 def narrow(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanRequest:
-    """Return an ordered scan if all keys of ``scan`` have the same tag. Otherwise return ``scan`` unchanged.
+    """Restrict ``scan`` to one partition, which returns keys in order, if all its keys have the same hash tag.
+
+    A scan whose keys can be in several partitions is returned unchanged.
 
     Raises:
         BadRequest: The scan needs an order that several partitions cannot provide, or its cursor is invalid.

@@ -15,7 +15,7 @@ _OPERATION_BYTES = 128
 _WINDOW_SECONDS = 0.25
 """The interval over which the client load is averaged."""
 _SPARE_SHARE = 1 / 3
-"""The fraction of the time left by clients that background work uses."""
+"""Background work uses this fraction of the CPU time that clients leave unused."""
 _MIN_SHARE = 1 / 8
 """The share of a core that background work gets under any load, so that it always finishes."""
 _TIMER_SLACK_SECONDS = 0.001
@@ -33,7 +33,8 @@ class Pacer:
 
     def __init__(self, max_share: float = 1.0) -> None:
         self._max_share = max_share
-        # The CPU time of clients in the current window, and their share of a core in the previous window.
+        # The CPU time spent on clients in the current window, and the share of a core spent on them in the previous
+        # window.
         self._client_seconds = self._load = 0.0
         self._window_start = self._free_at = 0.0
 

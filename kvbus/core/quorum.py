@@ -40,7 +40,7 @@ class ReplicaSet(NamedTuple):
         mask: The same nodes as a bit mask.
         dc_masks: A bit mask of the replicas in each data centre.
         fallbacks: A bit mask of the fallback nodes, which are not owners and substitute for unreachable owners.
-        epoch: The epoch of the topology that defines this set. Requests to these replicas must carry it.
+        epoch: The version of the topology that defines this set. Requests to these replicas must carry it.
     """
 
     nodes: tuple[NodeIndex, ...]

@@ -89,7 +89,7 @@ class PeerOrigin(NamedTuple):
 
 
 _NO_VALUES: list[bytes] = []
-"""The placeholder for a read without a result. It can be shared because slots are replaced and never appended to."""
+"""The placeholder for a read without a result. Calls can share this list, because it is replaced and never modified."""
 
 
 class Call:
@@ -185,7 +185,7 @@ class Call:
         cast("list[list[int | None]]", self.fields["ttls_ms"])[slot] = lives
 
     def note_expiry(self, slot: int, expires_at_ms: int) -> None:
-        """Store the time (Unix ms) at which the last value of one read expires. Call :meth:`note_lives` first."""
+        """Store when the longest-lived value of one read expires (Unix ms). Call :meth:`note_lives` first."""
         assert self.fields is not None
         if not self.packed:
             self.fields["expires_at_ms"] = expires_at_ms
@@ -256,14 +256,15 @@ class KeyRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ScanRequest:
-    """A ``scan`` of one keyspace for at most ``limit`` keys that start with ``prefix`` and follow ``cursor``.
+    """A ``scan`` of one keyspace for at most ``limit`` keys that start with ``prefix`` and come after ``cursor``.
 
     ``partitions`` lists the partitions to scan in ascending order, and None means all. The fields in ``beside`` are
     added to the reply.
 
-    The node sets ``range`` if all keys are in one partition. It combines ``prefix``, ``start``, ``end`` and ``cursor``,
-    so a mode reads only that range, backwards if ``reverse`` is set. The reply's cursor is the partition as a
-    big-endian u16, followed by the user key of the next page's ``low``, or of its ``high`` if ``reverse`` is set.
+    The node sets ``range`` if all keys are in one partition. ``range`` already combines ``prefix``, ``start``, ``end``
+    and ``cursor``, so a mode reads only that range, backwards if ``reverse`` is set. The reply's cursor is then the
+    partition as a big-endian u16, followed by a user key. That key is the next page's lower bound, or its upper bound
+    if ``reverse`` is set.
     """
 
     call: Call
@@ -282,8 +283,9 @@ class ScanRequest:
     range: KeyRange | None = None
 
     def next_partition(self, first: int) -> int:
-        """Return the next partition to scan, starting at ``first``, or a number above all partitions if none
-        is left.
+        """Return the lowest partition to scan that is at least ``first``.
+
+        If there is none, return a number above all partitions.
         """
         if self.partitions is None:
             return first

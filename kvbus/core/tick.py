@@ -16,8 +16,8 @@ class Tick:
         now: The monotonic time in seconds.
         wall_ms: The wall-clock time in milliseconds since the Unix epoch.
         links: The link events as ``(peer, is_up)``, in order.
-        peer_epochs: ``(peer, topology epoch)`` for each peer that has just accepted this node's hello.
-        reached_by: The peers whose hello this node has just accepted.
+        peer_epochs: ``(peer, topology epoch)`` for each peer that has just accepted this node's handshake.
+        reached_by: The peers whose handshake this node has just accepted.
         fences: The reasons that peers gave for rejecting this process as a member.
         frames: The frames from peers. Each peer's frames are in the order they were sent.
         jobs: The names of the periodic jobs that are due.
@@ -26,12 +26,13 @@ class Tick:
         disconnected: The client connections that have closed. A connection is listed again if more of its
             ``node_requests`` arrive later.
         persisted: The engine's durable LSN, or None if no commit has finished.
-        append_failed: A commit failed, and no batch after ``persisted`` will become durable.
-        fell_silent: A peer may have become silent since the previous tick. The node sets this field.
-        is_filling: A peer knows this node with a different data directory, so the current one must be rebuilt.
-        is_stopping: The node will stop as soon as no work is pending.
-        is_renewed: The node has adopted a newer topology in this tick.
-        has_left: This node is no longer a member.
+        append_failed: True if a commit failed. No batch after ``persisted`` will become durable.
+        fell_silent: True if a peer may have stopped responding since the previous tick. The node sets this field.
+        is_filling: True if a peer has reported that this node's data directory was replaced. The node must then
+            rebuild its data from the other replicas.
+        is_stopping: True if the node will stop as soon as no work is pending.
+        is_renewed: True if the node has adopted a newer topology in this tick.
+        has_left: True if this node is no longer a member.
     """
 
     __slots__ = (
@@ -101,9 +102,9 @@ class Effects:
         fault_requests: The requests to inject or heal link faults. The caller of the step also answers them.
         peer_frames: The frames for each peer, which are sent as one multipart message.
         published: The gossip to publish, as pairs of a receiver's name and a frame.
-        commit: Requests a group commit. ``Tick.persisted`` reports its completion.
-        filled: All modes have finished rebuilding the data directory.
-        is_renewed: The topology has changed, so the set of peers may be different.
+        commit: True to request a group commit. ``Tick.persisted`` reports its completion.
+        filled: True if all modes have finished rebuilding the data directory.
+        is_renewed: True if the topology has changed, so the set of peers may be different.
         new_jobs: The periodic jobs to start, as a mapping from name to interval in seconds.
         wake_at: The time at which the node needs a step even if no input arrives.
     """

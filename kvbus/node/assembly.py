@@ -124,7 +124,8 @@ def _context(
     me = topology.index[config.name]
     links = Links(me, len(topology.members), dc=topology.members[me].dc)
     if not identity.joined and len(topology.members) > 1:
-        # The directory may have been emptied, which only the other members can detect.
+        # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
+        # members can detect.
         links.fenced("its data directory is new")
     return ModeContext(
         me=me,
@@ -146,7 +147,10 @@ def _context(
 
 
 def _relay(context: ModeContext, gate: FeatureGate, served: ServedModes) -> WatchRelay | None:
-    """Return the watch relay, unless a mode uses its frame kinds. Such a mode may predate the relay, and keeps them."""
+    """Return the watch relay, or None if a mode uses the relay's peer frame kinds.
+
+    The mode takes precedence, because it may have been written before the relay existed.
+    """
     for kind, mode in served.frame_modes.items():
         if bytes([kind]) in RELAY_KINDS:
             logger.warning("%s, so this node relays no watches; change its frame_kinds", served.frame_conflict(mode))

@@ -108,10 +108,11 @@ class DataDirectory:
         self._topology_file.save(kept)
 
     def _record_document(self, document: Document) -> None:
-        """Prevent earlier versions of kvbus from opening the directory, and record the modes of new keyspaces.
+        """Update ``node.json`` before ``document`` is stored.
 
-        A keyspace's mode must be recorded before any of its data is written. Only the first keyspace of each name is
-        recorded, because the configuration file cannot define a later one.
+        The update prevents releases that predate ``topology.json`` from opening the directory. It also records the
+        modes of new keyspaces, which must happen before any of their data is written. A keyspace that reuses the name
+        of a dropped keyspace is not recorded, because the configuration file cannot define such a keyspace.
         """
         first = [keyspace for keyspace in document.keyspaces if not keyspace.generation]
         modes = {keyspace.name: keyspace.mode for keyspace in first if keyspace.mode != "ap"}
@@ -148,7 +149,7 @@ class DataDirectory:
         try:
             self._identity_file.save(assembly.identity_with_lease(self.identity))
         except OSError as error:
-            # On a full disk, the next start treats the shutdown as unclean and begins a new lease.
+            # Without a saved lease, the next start treats the shutdown as unclean and begins a new lease.
             self._log("hold_not_handed_on", {"reason": str(error)})
 
 

@@ -1,22 +1,23 @@
 """``node.json``, which stores the identity of a data directory's node, its incarnation and its known peers.
 
-The *incarnation* is a number that increases at every start. Each AP write carries a *version epoch*, whose upper bits
-are the incarnation. The *epoch lease* covers the version epochs that the node has issued while holding its data without
-interruption. A node may add further writes only to the epochs of its current lease.
+The *incarnation* is a number that increases at every start. A node numbers its AP writes with a *version epoch* and a
+counter. The upper bits of a version epoch are the incarnation. The *epoch lease* is the range of version epochs that
+the node has issued since its last possible data loss. A node may number new writes only within the epochs of its lease,
+because it might otherwise reuse the number of a write that it has lost.
 
 The file is replaced atomically and durably at every start, so that an incarnation is never used twice. The file is also
 replaced at a clean shutdown, which saves the epoch lease for the next start.
 
 Until another member has accepted the node, its incarnation is the number of 15-second intervals since 2025. After that,
 each start adds one. A directory that replaces a lost one therefore starts with a higher incarnation, and it does not
-reuse version numbers that clients may still hold. This requires that the lost directory was started at most four times
-a minute on average, and that the clock is not behind the time of that directory's start.
+reuse version numbers that clients may still hold. This has two preconditions. The lost directory was started at most
+four times a minute on average, and the clock has not been set back to before that directory's start.
 
-A restored copy of a directory has no record of later starts. The node detects the copy by the disk's *stamp*, an
-identifier that changes when a directory is copied. A copy does not inherit the lease, and it starts above every
-incarnation that may have been used. This is possible because no node uses an incarnation that is 256 or more intervals
-ahead of the clock. A start that would exceed this limit waits for the next 15-second interval, and the first start of a
-copy always waits.
+A restored copy of a directory has no record of the starts after the copy was made. The node detects the copy by the
+disk's *stamp*, an identifier that changes when a directory is copied. A copy does not inherit the lease, and it starts
+above every incarnation that may have been used. The copy can compute that incarnation, because no node uses an
+incarnation that is 256 or more intervals ahead of the clock. A start that would exceed this limit waits for the next
+15-second interval. The first start of a copy always waits.
 """
 
 from __future__ import annotations
@@ -168,7 +169,8 @@ class IdentityFile:
         started = replace(identity, incarnation=identity.incarnation + 1)
         elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
         if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
-            # Peers may have rejected the node because it started too soon after the directory that it replaces.
+            # Catch up with the clock. Peers may have rejected the previous incarnation because it was not above that of
+            # the replaced directory.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
             least = self._quarter_minutes(wall_ms) + _MAX_AHEAD
@@ -181,13 +183,13 @@ class IdentityFile:
             )
         quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
         if started.incarnation - quarter_minutes == _MAX_AHEAD:
-            # An incarnation even further ahead means that the clock was set back, and waiting could take arbitrarily
-            # long.
+            # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and
+            # waiting could take arbitrarily long.
             seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
             logger.warning("waiting %.0f s, so that no version number is given twice", seconds)
             wait(seconds)
-        # On a full disk, this save fails before the stamp changes. A mismatched stamp would mark the directory as a
-        # copy.
+        # Save once before changing the stamp, so that a full disk fails here. If only the save after the change failed,
+        # the file would keep the old stamp, and the directory would look like a copy.
         self.save(replace(started, hold_floor=None))
         started = replace(started, stamp=self._disk.restamp())
         self.save(replace(started, hold_floor=None))

@@ -69,8 +69,9 @@ class ServedModes:
     def drop(self, dropped: DroppedKeyspace) -> Mapping[str, float]:
         """Stop serving a dropped keyspace. If this creates a new mode, return that mode's periodic jobs.
 
-        A mode outlives its last keyspace, because its Raft groups must keep following the topology. It therefore also
-        starts on a node that was down for the whole life of the keyspace.
+        A mode keeps running after its last keyspace is dropped, because its Raft groups must keep following the
+        topology. If this node was down for the whole life of the keyspace, the mode is not running here yet, so this
+        method creates it.
         """
         keyspace = self.keyspaces.get(dropped.name)
         if keyspace is not None and keyspace.generation == dropped.generation:
@@ -84,7 +85,7 @@ class ServedModes:
 
     def _jobs(self, name: str) -> Mapping[str, float]:
         mode = self.modes[name]
-        # A mode that does not inherit from the port may have no such method.
+        # A mode that does not inherit from the ``Mode`` protocol may have no such method.
         return mode.jobs() if hasattr(mode, "jobs") else {}
 
     def leaders(self, keyspace: Keyspace) -> Collection[int] | None:

@@ -27,7 +27,7 @@ _FORMAT = 1
 _RESERVE_PATH = "topology.reserve"
 _RESERVE_STEP_BYTES = 64 << 10
 _RESERVED_DOCUMENTS = 4
-"""The file holds up to two documents, and rebalancing makes each of them larger."""
+"""The size of the reserve, in documents. The file holds up to two, and rebalancing makes each of them larger."""
 
 
 class TopologyFile:
@@ -115,7 +115,8 @@ class Reserve:
         """Reserve enough space to replace a file that holds ``document``, or as much as the disk has."""
         steps = _RESERVED_DOCUMENTS * len(document.encode()) // _RESERVE_STEP_BYTES + 1
         size_bytes = steps * _RESERVE_STEP_BYTES
-        # A reserve that is too small does no harm until a write needs it, and that write reports the full disk.
+        # Ignore a failure. A reserve that is too small does no harm until a write needs it, and that write reports the
+        # full disk.
         with suppress(OSError):
             if _RESERVE_PATH in self._disk.list():
                 with closing(self._disk.open(_RESERVE_PATH)) as present:
@@ -123,7 +124,7 @@ class Reserve:
                         return
                 self._disk.remove(_RESERVE_PATH)
             with closing(self._disk.create(_RESERVE_PATH)) as file:
-                # A compressing file system would allocate no space for zeros.
+                # Write random bytes, because a compressing file system would allocate no space for zeros.
                 file.append(Random(0).randbytes(size_bytes))
                 file.sync()
 

@@ -98,5 +98,8 @@ class BackgroundSync(Protocol):
         ...
 
     def request_blocking_commits(self) -> None:
-        """Make commits block for a few seconds, so that steps begin with no batch in flight."""
+        """Make commits block for a few seconds.
+
+        During that time, all batches are durable when a step of the node begins.
+        """
         ...

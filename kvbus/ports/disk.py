@@ -250,7 +250,7 @@ class HeldDisk(Disk, Protocol):
     def restamp(self) -> str:
         """Change the stamp and return the new one.
 
-        Earlier copies of the directory are then detected, regardless of how they are restored.
+        Earlier copies of the directory then have an outdated stamp, so they are detected however they are restored.
         """
         ...
 

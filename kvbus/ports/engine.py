@@ -235,7 +235,7 @@ class Engine(Protocol):
         ...
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Remove keys without leaving a marker, and queue the removal for the log.
+        """Remove keys without leaving a tombstone, and queue the removal for the log.
 
         Args:
             keys: The engine keys.
@@ -251,7 +251,7 @@ class Engine(Protocol):
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Remove all keys in a range, and commit. This takes time in proportion to the data in memory.
 
-        The removal is as durable as any other commit, so it need not be fsynced unless ``sync`` is ``"batch"``.
+        The removal is as durable as any other commit. The engine must fsync it only if ``sync`` is ``"batch"``.
 
         Args:
             start: The inclusive lower bound.
@@ -293,7 +293,7 @@ class Engine(Protocol):
 
     @property
     def rest_seconds(self) -> float:
-        """How long to delay further writes after a commit. It is 0 unless the worker has fallen behind."""
+        """How long the node should delay further writes after a commit. It is 0 unless the worker has fallen behind."""
         ...
 
     def flush_due(self) -> bool:

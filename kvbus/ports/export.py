@@ -20,7 +20,8 @@ class PinRequest(NamedTuple):
     Attributes:
         keyspace: The keyspace. In a mode with Raft groups, the snapshot serves all keyspaces of the mode.
         partitions: The partitions that the backup wants from this node.
-        pause: The number of a pause that must still be in force when the snapshot is taken, or None.
+        pause: The id that :meth:`Exporter.pause` returned, or None. If it is given, writes must still be paused when
+            the snapshot is taken.
         allows_stale: Whether a replica may be pinned although it might lack acknowledged writes.
     """
 
@@ -58,7 +59,7 @@ class Exporter(Protocol):
             now: The monotonic time in seconds.
 
         Returns:
-            The number of the pause, and the term of each partition that this node leads.
+            The id of the pause, and the term of each partition that this node leads.
 
         Raises:
             ClientError: Another pause is in force, or the mode has no Raft groups.

@@ -88,7 +88,7 @@ class ModeContext:
     has_current_topology: Callable[[], bool] = lambda: True
     """A function that returns False while a newer topology may exist.
 
-    A mode must not end a rebuild until it is True.
+    A mode must not end a rebuild until the function returns True.
     """
 
 
@@ -189,15 +189,19 @@ class Mode(Protocol):
 
     @property
     def steps_during_commits(self) -> bool:
-        """Whether the mode can be stepped while an fsync is in flight. If not, every commit blocks the node.
+        """Whether the mode can run steps while an fsync is in flight. If not, every commit blocks the node.
 
-        Such a step can read batches that are not durable, and ``Tick.persisted`` may not cover the latest batch.
+        Such a step can read batches that are not durable, and ``Tick.persisted`` may be lower than the LSN of the
+        latest batch.
         """
         return False
 
     @property
     def can_move(self) -> bool:
-        """Whether the mode supports rebalancing. If it does, it must implement the next three methods."""
+        """Whether the mode supports rebalancing.
+
+        If so, it must implement :meth:`has_copied`, :meth:`has_taken` and :meth:`holds_nothing`.
+        """
         return False
 
     def has_copied(self, partition: int) -> bool:
@@ -277,7 +281,7 @@ class VersionedPlugin(ModePlugin, Protocol):
             token: The version token.
 
         Returns:
-            A mapping from each node's short id to the number of its writes that the token covers.
+            A mapping from each node's short id to the number of its writes that the token includes.
         """
         ...
 

@@ -32,11 +32,12 @@ class RaftLog(Protocol):
 
     @property
     def lost_votes(self) -> bool:
-        """Whether recovery dropped a log tail that may have contained acknowledged entries or votes.
+        """Whether recovery dropped the end of the log, which may have contained acknowledged entries or votes.
 
-        A write torn by a power failure cannot be distinguished from later corruption. Until other nodes have rebuilt
-        this member, its responses count towards a Raft majority only if all members agree. The flag is not preserved
-        across another restart. A tail that contains only zeros is treated as never written.
+        Recovery cannot tell an unacknowledged write that a power failure interrupted from an acknowledged write that
+        was corrupted later. Until other nodes have rebuilt this member, its responses count towards a Raft majority
+        only if all members agree. The flag is not preserved across another restart. If the end of the log contains only
+        zeros, it is treated as never written.
         """
         ...
 

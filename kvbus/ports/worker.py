@@ -13,7 +13,7 @@ Result = TypeVar("Result")
 
 
 def keep_on() -> None:
-    """Do nothing. A job that does not run alongside a node uses this function as its ``give_way``."""
+    """Do nothing. Pass this function as ``give_way`` to a job that has no node to yield the CPU to."""
 
 
 class Worker(Protocol):

@@ -102,9 +102,10 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
 
 
 def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[bytes]]) -> bytes:
-    """Encode ``fields`` (at most 22) plus the field ``name``, whose ``lists`` usually hold one byte string each.
+    """Encode a map of ``fields`` (at most 22) and one more field, ``name``, whose value is ``lists``.
 
-    The encoder takes 0.8 µs for such a list. Reusing a cached CBOR header for each string length takes 0.2 µs.
+    This function is optimized for the usual case, in which each list holds one byte string. The CBOR encoder takes 0.8
+    µs for such a list. Reusing a cached CBOR header for each string length takes 0.2 µs.
     """
     try:
         strings = [only for (only,) in lists]

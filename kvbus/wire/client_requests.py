@@ -52,8 +52,9 @@ _KEY_ONLY_READS = frozenset(op for op in READS if OPERATIONS[op].arguments == ("
 class Intake:
     """Collects the client requests of one tick.
 
-    ``refused`` holds the calls that failed before they reached the node. ``operations`` counts the accepted reads and
-    writes. ``held`` queues operations behind earlier ones of the same client. If it is None, no operation waits.
+    ``refused`` holds the calls that were rejected before they reached the node. ``operations`` counts the accepted
+    reads and writes. ``held`` queues an operation while the same client has an earlier operation in flight on the same
+    key. If ``held`` is None, no operation waits.
     """
 
     def __init__(
@@ -309,7 +310,7 @@ class Intake:
         self._node_requests.append(NodeRequest(call, fields))
 
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
-        """Return the columns for ``call``. It gets separate columns if some of its operations must wait."""
+        """Return the columns to add ``call`` to. The call gets separate columns if some of its operations must wait."""
         if self._held is None or self._held.try_start(call, name, keys):
             last = self._last
             if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:

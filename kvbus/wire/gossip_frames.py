@@ -20,9 +20,9 @@ _CHECKSUM = Struct("<I")
 
 
 class DigestCodec:
-    """Encodes and decodes the gossip digests of one cluster.
+    """Encodes and decodes the gossip messages (digests) of one cluster.
 
-    The cluster is identified by its name and by ``agreement``, the hash of its shared settings (see HELLO).
+    The cluster is identified by its name and by ``agreement``, the hash of the settings that all members share.
     """
 
     def __init__(self, cluster: str, agreement: str) -> None:

@@ -99,7 +99,7 @@ class Handshake:
         return self._own.epoch if self._topology is None else self._topology.epoch
 
     def topology_changed(self) -> None:
-        """Adapt to a new topology by forgetting the peers whose name a different member has taken over."""
+        """Forget each known peer whose name belongs to a different member in the new topology."""
         for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
             del self.known[name]
             self._replaced.pop(name, None)
@@ -151,9 +151,10 @@ class Handshake:
         are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
         is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
         if are_strangers and not is_backup and min(hello.epoch, self._epoch) == 1:
-            # Neither node has the directory id that the other remembers. Within one cluster, this needs two new data
-            # directories: if only one were new, the other node would still have its known id. Two new directories are
-            # possible after a membership change, and one of them may be a copy from before the change.
+            # Neither node has the directory id that the other remembers for it. Within one cluster, that happens only
+            # if both data directories were replaced. This is possible after a membership change, so the check applies
+            # only if one node is still at epoch 1. It also excludes restored backups, which may date from before the
+            # change.
             return Refusal(
                 f"{hello.name} belongs to another cluster that is also named {own.cluster!r}; stop one cluster, or "
                 "correct the member addresses"
@@ -176,7 +177,8 @@ class Handshake:
                 f"{hello.name} is an older start of a node that has restarted since; stop the older process",
                 fences=True,
             )
-        # A rebuild that finished after the last start that this node has seen covers every loss that it can detect.
+        # Check for a replaced directory, unless the peer has finished a rebuild since this node last saw it start. That
+        # rebuild has already repaired any loss that this node could detect.
         if known is not None and hello.rebuilt_in <= known.incarnation < hello.incarnation:
             is_old_copy = 0 < hello.copy_of < known.incarnation
             if known.node_id != hello.node_id or not hello.joined or is_old_copy:
@@ -202,7 +204,10 @@ class Handshake:
         return is_new
 
     def mark_rebuilt(self) -> None:
-        """Record that the rebuild is complete. Peers keep requesting a rebuild until this node restarts."""
+        """Record that the rebuild is complete.
+
+        Peers keep requesting a rebuild until this node restarts, so ``rebuilt_in`` is set to ignore those requests.
+        """
         self.filling, self.rebuilt_in = False, self._own.incarnation
 
     def needs_rebuild(self, hello: Hello) -> bool:

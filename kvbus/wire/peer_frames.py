@@ -151,7 +151,7 @@ def decode_hello(frame: bytes) -> Hello:
 
 
 def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
-    # Of the releases that send no features, those that send ``knows`` support incr.
+    # Older releases send no ``features``. Such a release supports incr if its hello has the field ``knows``.
     found = fields.get("features", ["incr"] if "knows" in fields else [])
     if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
         raise PeerProtocolError("hello: features must be an array of text")
@@ -161,9 +161,8 @@ def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
 def encode_welcome(own: Hello, *, fills: bool = False) -> bytes:
     """Encode the response to an accepted hello.
 
-    It includes the responder's ``own`` hello, so both sides are checked.
-
-    ``fills`` notifies the receiver that its data directory replaces another one.
+    The response includes the responder's ``own`` hello, so that the receiver can check the responder too. ``fills``
+    notifies the receiver that its data directory replaces another one and must be rebuilt.
     """
     return bytes([WELCOME, FILLS if fills else 0]) + own.encode()
 

@@ -51,7 +51,10 @@ def text(fields: dict[str, object], name: str, absent: str | None = None) -> str
 
 
 def leading_id(body: bytes) -> int | bytes | None:
-    """Return a request's id without decoding the rest of the body, if it is the first field, as with most clients."""
+    """Return a request's id without decoding the rest of the body.
+
+    This works only if the id is the first field, which is where most clients put it. Otherwise return None.
+    """
     # Some encoders always write a map's length in one or two separate bytes, after B8 or B9.
     begin = {0xB8: 2, 0xB9: 3}.get(body[0], 1) if body else 1
     if len(body) < begin + 4 or not 0xA1 <= body[0] <= 0xB9 or body[begin : begin + 3] != _ID_FIRST:
@@ -190,7 +193,10 @@ def contexts(found: object, count: int) -> list[bytes | None]:
 
 
 def bound(fields: Mapping[str, object], name: str, limits: Limits) -> bytes | None:
-    """Return an optional bound of a key range. It may be one byte longer than a key, to name that key's successor."""
+    """Return an optional bound of a key range.
+
+    A bound may be one byte longer than the longest key, so that a client can start directly after any key.
+    """
     value = fields.get(name)
     if value is None:
         return None

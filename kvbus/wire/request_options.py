@@ -53,7 +53,8 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
-                # A client rewrites the value if touch is unsupported, but not if only one of its fields is.
+                # If touch is unsupported, a client falls back to rewriting the value. Naming the field shows the client
+                # that only this field is unsupported, so it does not fall back.
                 details = {"field": name} if op == "touch" else {}
                 raise Unsupported(
                     f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field", details=details

@@ -1,8 +1,8 @@
-"""Relays watch requests to other members, for clients that cannot connect to them.
+"""Relays watch requests to members that the client cannot connect to.
 
-A watch must read its keys on the node that reported them, so the relay carries both the watch requests and the reads.
-The member serves a relayed request as it would serve a client's. Sources: PROTOCOL.md, "Watches", and PEER_PROTOCOL.md,
-"Relayed watches".
+A watching client must read the changed keys from the node that reported them, so the relay carries both the watch
+requests and the reads. The member serves a relayed request as it would serve a direct request from a client. Sources:
+PROTOCOL.md, "Watches", and PEER_PROTOCOL.md, "Relayed watches".
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The side of backups that runs on a node: pinned snapshots, and the pages that are read from them."""
+"""The node's part of a backup: it keeps storage engine snapshots open, and serves their records in pages."""

@@ -1,4 +1,9 @@
-"""Serves the requests of ``kvbus backup``. Source: PROTOCOL.md, "Backups"."""
+"""Serves the requests of ``kvbus backup``. Source: PROTOCOL.md, "Backups".
+
+A *pin* is a snapshot of the storage engine that stays open while the backup reads it page by page. Before the snapshot
+is taken, the keyspace's mode *prepares* the pin by bringing the local replicas up to date. Each page is read in short
+*slices*, so that clients are served in between.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +23,11 @@ from kvbus.ports.mode import Mode, ModeContext
 
 BACKUP_OPERATIONS = frozenset(in_scope("backup"))
 PIN_SECONDS = 60.0
-"""The time after its last use at which a pin expires. A pin keeps replaced tables on disk."""
+"""A pin expires when it has been unused for this long, because its snapshot keeps obsolete table files on disk."""
 _MAX_PINS = 16
 _MAX_PIN_ID_BYTES = 32
 _PENDING_SECONDS = 1.0
-"""The time after which ``admin.pin`` is answered although the preparation has not finished."""
+"""If a pin is not prepared within this time, the node answers ``admin.pin`` with ``pending``."""
 _SLICE_SECONDS = 0.002
 """The interval between slices of records, which limits exports to about a quarter of the event loop's time."""
 _SLICE_RECORDS, _BUSY_SLICE_RECORDS = 256, 48
@@ -76,7 +81,7 @@ class Exports:
                 self._answer_waiting(pin, out)
             if pin.exporting is not None and tick.now >= self._next_slice_at:
                 self._read_slice(pin, pin.exporting, tick, out)
-                # The other pins go first in the next step.
+                # Move this pin to the end of the dict, so that the other pins are read first in the next step.
                 self.pins[pin_id] = self.pins.pop(pin_id)
             if tick.now >= pin.used_at + PIN_SECONDS:
                 self._release(pin_id, out)
@@ -128,7 +133,8 @@ class Exports:
         if self._capabilities[keyspace.mode].uses_raft_groups:
             pin.keyspaces = {name: each for name, each in self._context.keyspaces.items() if each.mode == keyspace.mode}
         elif pin.snapshot.lsn > self._context.engine.durable_lsn:
-            # A Raft group applies only entries that a majority has on disk. Other records may still be lost.
+            # Wait for the fsync, because a crash could still lose records of the snapshot. Raft modes need not wait:
+            # they apply only log entries that a majority has on disk.
             pin.prepared, pin.unsynced = None, prepared
 
     def _check_durable(self, pin: Pin, tick: Tick) -> None:

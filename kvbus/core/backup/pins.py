@@ -1,4 +1,4 @@
-"""A pin, which is an engine snapshot that a backup reads page by page."""
+"""Pins and their readers. A pin is a storage engine snapshot that a backup reads page by page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvbus.ports.export import Exporter, Prepared
 PAGE_RECORDS = 2048
 _PAGE_BYTES = 1 << 20
 _RECORD_BYTES = 1 << 10
-"""A slice with records above this average size ends early."""
+"""The byte budget per record of a slice (one short read). A slice of larger records holds fewer of them."""
 
 
 class PageReader:
@@ -27,7 +27,7 @@ class PageReader:
 
     def __init__(self, snapshot: Snapshot, keyspace: Keyspace, partition: int, after: bytes) -> None:
         head = keyspace.engine_head(partition)
-        # The range ends before a mode's internal records, such as the receipts of increments.
+        # The range excludes a mode's internal records, such as those that detect repeated increments.
         self._records: Iterator[tuple[bytes, bytes]] = snapshot.scan(head + after + b"\0", head + AFTER_KEYS)
         self._keyspace = keyspace
         self.position = keyspace.name, partition, after

@@ -6,7 +6,7 @@ status   entered when                                    left when
 up       the member's heartbeat increases, or a link     its heartbeat has not increased for
          to it comes up                                  ``SUSPECT_ROUNDS`` rounds
 suspect  this node or one other node suspects it         its heartbeat increases, or a link comes up
-down     at least ``DOWN_WITNESSES`` nodes suspect it    the same, or at most one witness remains
+down     at least ``DOWN_WITNESSES`` nodes suspect it    as above, or at most one node suspects it
 =======  ==============================================  ==============================================
 
 In this module, a *witness* is a node that suspects a member. It is unrelated to a Raft witness.
@@ -69,7 +69,7 @@ class FailureDetector:
                 self._increased_in_round[NodeIndex(member)] = self._round
 
     def record_link_up(self, member: NodeIndex) -> None:
-        """Record that a link to ``member`` has come up, and disregard the heartbeats that it missed earlier."""
+        """Record that a link to ``member`` has come up. The member counts as alive even if it missed heartbeats."""
         self._increased_in_round[member] = self._round
         self._heartbeat_at_link_up[member] = self.heartbeat(member)
 

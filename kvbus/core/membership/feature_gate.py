@@ -1,4 +1,7 @@
-"""The feature gate, which rejects operations and keyspace settings that another member does not support."""
+"""The feature gate, which rejects operations and keyspace settings that another member does not support.
+
+Each peer lists its features in its *hello*, the message with which it begins the handshake on a peer link.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,11 @@ class FeatureGate:
         self._announced = announced
 
     def refused_operations(self) -> dict[str, str]:
-        """Map each kind of operation, and each option, that a member does not support to the reason for rejecting it.
+        """Return the operation kinds and options that some member does not support, each with its error message.
 
-        Members that are down are sent no requests, and they must not make an operation unavailable. Such a member
-        counts only for a stored feature, and only if its latest hello lacked that feature.
+        A member that is down is normally ignored, because it receives no requests and must not make an operation
+        unavailable. The exception is a feature that stores data (``Feature.is_stored``). Such a feature is also
+        rejected if a member that is down lacked it in its latest hello.
         """
         connected, down = self._peers(self._topology.state)
         known = connected + [name for name in down if name in self._announced]

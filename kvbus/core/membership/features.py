@@ -1,4 +1,4 @@
-"""The features that some released version lacks. Source: PEER_PROTOCOL.md, "Features".
+"""The features that older releases do not support. Source: PEER_PROTOCOL.md, "Features".
 
 An entry in ``FEATURES`` makes a node announce the feature to its peers. The node rejects the feature's operations and
 settings until the other members have announced the feature too. The features of operations come from
@@ -25,8 +25,9 @@ class Feature:
         options: Fields of ``Options`` that are unset by default.
         settings: Fields of ``Keyspace`` with their allowed values, which are names or a range of integers. The first
             value is the default, which describes the behaviour of versions without the feature.
-        is_stored: Whether the operations store data that a version without the feature would misread. Such a member
-            then blocks them even while it is down, because it receives the data when it returns.
+        is_stored: Whether the operations store data that a version without the feature would misread. If True, a
+            member without the feature blocks the operations even while it is down, because it would receive the data
+            on its return.
     """
 
     operations: tuple[str, ...] = ()
@@ -76,7 +77,7 @@ def gated_settings() -> dict[str, tuple[str, ...] | range]:
 def is_allowed(name: str, value: object) -> bool:
     """Return whether ``name`` is a keyspace setting that belongs to a feature, and ``value`` is one of its values."""
     values = gated_settings().get(name, ())
-    # A range would compare any other type with each of its integers.
+    # Check the type first, because ``in`` would compare a non-integer with every integer of a range.
     return type(value) is (int if isinstance(values, range) else str) and value in values
 
 

@@ -1,8 +1,9 @@
 """Readiness: what a node has learned from its peers about its own topology, data directory and address.
 
-A node with an emptied or restored data directory starts with an old topology document, or with none. The keyspaces and
-partitions in that document may be only a part of what the node held. The rebuild therefore ends only when the node
-knows that its document is current and every mode has rebuilt its replicas under that document.
+A node with an emptied or restored data directory starts with an old topology document, or with none. Such a node must
+be *rebuilt*: it copies its data from the other replicas. The old document may list only some of the keyspaces and
+partitions that the node held. The rebuild therefore ends only when the node knows that its document is current and
+every mode has rebuilt its replicas under that document.
 
 A node that restarts at a new address can connect to its peers before they can connect to it. Each node sends only over
 its own connections, so the restarted node is of no use to a quorum until its peers have connected back.
@@ -44,12 +45,13 @@ class Readiness:
         self.is_rebuilding = is_rebuilding
         # A bit mask of the peers that have accepted this process in a handshake.
         self._accepted_by = 0
-        # The topology epoch that each peer had when it last accepted this process.
+        # The topology epoch (version number) that each peer had when it last accepted this process.
         self._epochs: dict[NodeIndex, int] = {}
         # A bit mask of the peers that have connected to this process.
         self._reached_by = 0
         self._reach_deadline = inf
-        # Once this is True, a peer that cannot connect is at fault itself, and must not make this node unready.
+        # True once the peers have shown that this node's address works. If a peer cannot connect after that, the
+        # problem is assumed to be the peer's, and this node stays ready.
         self.is_address_confirmed = False
 
     def record_handshakes(self, tick: Tick) -> None:
@@ -86,7 +88,7 @@ class Readiness:
         if self.is_rebuilding:
             return not ahead and self._has_heard_every_majority(others)
         if self._is_copy and others and not self._accepted_by:
-            # Only a peer can tell whether the node has run since the copy was made.
+            # The copy may be outdated. Only a peer knows whether this node has run since the copy was made.
             return False
         return not ahead & self._links.reachable()
 
@@ -98,9 +100,10 @@ class Readiness:
         return self._topology.living & ~(1 << self._links.me)
 
     def _has_heard_every_majority(self, others: int) -> bool:
-        """Return whether every majority that could have decided a newer document includes a peer that has answered.
+        """Return whether enough peers have accepted this node that it cannot have missed a newer document.
 
-        This node does not count, because it may have forgotten a document that it voted for.
+        Every majority of the voters must include one of those peers. This node does not count, because it may have
+        forgotten a document that it voted for.
         """
         voters = mask_of(self._topology.state.voters())
         return not others & ~self._accepted_by or (voters & ~self._accepted_by).bit_count() < majority(voters)

@@ -1,4 +1,7 @@
-"""Duplicate detection for forwarded requests, which are not idempotent: a sliding window of batch ids for each peer."""
+"""Duplicate detection for requests that a peer forwards.
+
+These requests are not idempotent, so the node remembers a sliding window of each peer's recent batch ids.
+"""
 
 from __future__ import annotations
 

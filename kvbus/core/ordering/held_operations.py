@@ -31,9 +31,10 @@ _EXPIRY_CHECK_SECONDS = 0.01
 _WAIT_SHARE = 0.75
 """An operation that has waited for this fraction of its deadline is rejected, because it would time out."""
 _STEPS_OF_DEADLINE = 16
-"""Waiting time is rounded up to one of this many steps per deadline.
+"""Waiting time is rounded up to a multiple of the deadline divided by this number.
 
-Operations can be batched only if their remaining deadlines are equal, and rounding keeps them equal.
+Operations can be batched only if their remaining deadlines are equal. Rounding gives operations that waited about
+equally long the same remaining deadline.
 """
 _RETRY_AFTER_MS = 20
 
@@ -41,9 +42,10 @@ Order = KeyOrder[RequestColumns]
 
 
 class HeldOperations:
-    """Each client's operations in flight and the operations that wait for them. At most ``most`` may wait.
+    """Each client's operations in flight, and the operations that wait for them.
 
-    The request decoder reports new operations, and the node reports the answered ones.
+    At most ``most`` operations may wait. The request decoder reports new operations, and the node reports the answered
+    ones.
     """
 
     def __init__(self, most: int) -> None:
@@ -57,7 +59,10 @@ class HeldOperations:
         self._check_at = inf
 
     def try_start(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
-        """Mark ``call`` as in flight and return True if all of it can start now. Otherwise use :meth:`hold`."""
+        """If every operation of ``call`` can start now, mark the call as in flight and return True.
+
+        If the result is False, the caller must pass the operations to :meth:`hold`.
+        """
         client = (call.origin[0], keyspace)
         order = self._orders.get(client)
         if order is None:

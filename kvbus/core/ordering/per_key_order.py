@@ -53,7 +53,10 @@ class KeyOrder(Generic[Item]):
         self._behind.setdefault(key, deque()).append(item)
 
     def reserve(self, keys: Sequence[bytes], item: Item) -> tuple[list[bytes], dict[bytes, None]]:
-        """Reserve the free ones of ``keys`` for ``item``, and queue it for the others. Return both sets of keys."""
+        """Reserve for ``item`` each of ``keys`` that is free, and queue ``item`` on each busy key.
+
+        Return the reserved keys and the busy keys.
+        """
         reserved: list[bytes] = []
         awaited: dict[bytes, None] = {}
         for key in keys:

@@ -2,8 +2,8 @@
 
 Nodes, racks and partitions are numbered within one *group*, which is a data centre or the whole cluster (see
 ``load_bound``). A *slot* is the place for one replica of a partition. Every state satisfies two rules. A partition has
-at most N distinct nodes. Each rack's replica count lies between its floor and its ceiling, where unfilled slots count
-towards the floors.
+at most N distinct nodes. Each rack holds between a minimum (its *floor*) and a maximum (its *ceiling*) of the
+partition's replicas. A rack may be below its floor if the partition has enough unfilled slots to make up for that.
 
 Paths are searched in the residual graph of the flow *partition → (partition, rack) → node*. The search is therefore
 exact: if it finds no path, no sequence of permitted moves exists.

@@ -44,7 +44,8 @@ def place_copysets(
     rows: list[list[str]] = [[] for _ in range(partitions)]
     groups = placement_groups(members, partitions, replicas)
     for group in groups:
-        # Partitions that share a set in the earlier data centres are adjacent, so they tend to share one here too.
+        # Sort the partitions by their replica sets in the data centres placed so far. Partitions that share a set there
+        # then tend to share a set in this data centre too.
         order = sorted(range(partitions), key=lambda partition: sorted(rows[partition]))
         state = _LanePlacement(group, before, order, partitions // (raft_groups or partitions)).run()
         for row, holders in zip(rows, state.holders, strict=True):
@@ -89,7 +90,11 @@ class _LanePlacement:
         return Assignment(partitions, self._group.replicas, self._group.racks, self._group.rule)
 
     def _form_lanes(self) -> list[_Nodes]:
-        """Keep the intact sets, largest first. Then complete the remains of other sets, and then form new lanes."""
+        """Form the lanes, reusing the previous table's replica sets where possible.
+
+        Sets whose nodes all remain come first, ordered by their number of partitions. Next, sets that have lost nodes
+        are completed with free nodes. The nodes that are still free form new lanes.
+        """
         lanes: list[_Nodes] = []
         free = dict.fromkeys(self._nodes)
         sets = Counter(self._before)
@@ -119,7 +124,8 @@ class _LanePlacement:
         """Return the number of partitions of each lane."""
         least = [min(self._shares[node] for node in lane) for lane in self._lanes]
         if len(self._lane_of) == len(self._nodes) and sum(map(ceil, least)) >= self._partitions:
-            # The lanes can hold everything. Rounding by lane instead of by node avoids additional sets.
+            # The lanes can hold all partitions. Round per lane, because rounding per node would create additional
+            # replica sets.
             return _rounded(least, self._partitions)
         sizes = [0] * len(self._lanes)
         room, left = list(self._group.plan.quotas), self._partitions
@@ -146,7 +152,7 @@ class _LanePlacement:
         )
 
     def _fill_lanes(self, sizes: Sequence[int]) -> list[int]:
-        """Give each lane the partitions of which it holds the most replicas. Return the other partitions."""
+        """Give each lane the partitions that its nodes already hold most replicas of. Return the other partitions."""
         outside = len(sizes)
         sizes = [*sizes, self._partitions - sum(sizes)]
         heads = _rounded([Fraction(size, self._stride) for size in sizes], self._partitions // self._stride)
@@ -154,7 +160,8 @@ class _LanePlacement:
         offers: list[tuple[int, int, int, int]] = []
         for rank, partition in enumerate(self._order):
             before = self._before[partition]
-            # Intact sets stay in their lanes, and then spare nodes keep their partitions.
+            # First priority: a partition that a lane already holds completely stays in that lane. Second priority: a
+            # partition on a spare node stays outside the lanes.
             for at, lane in enumerate(self._lanes):
                 kept = sum(node in lane for node in before)
                 offers.append((0 if kept == len(lane) else 2, -kept, rank, at))
@@ -189,7 +196,7 @@ class _LanePlacement:
         for at, partition in enumerate(rest):
             offer(at, self._before[partition])
         for at in range(len(rest)):
-            # Taking several nodes from one lane repeats the same few sets.
+            # Prefer several nodes of one lane, because that keeps the number of distinct replica sets low.
             for node in (*state.holders[at], *sorted(self._nodes, key=lambda node: state.load(node) - limits[node])):
                 offer(at, self._lane_of.get(node, (node,)))
         for at in range(len(rest)):
@@ -201,7 +208,11 @@ class _LanePlacement:
                 self._state.add(partition, node)
 
     def _minimum_moves(self) -> int:
-        """Return how many replicas the change must move: those without a valid owner, or one node's change in share."""
+        """Return the minimum number of replicas that the change must move.
+
+        This is the number of replicas that have no valid owner or, if it is larger, the total share of the new nodes.
+        If both are 0, it is the largest difference between a node's previous load and its new share.
+        """
         old = self._empty(self._partitions)
         for partition, nodes in enumerate(self._before):
             for node in nodes:
@@ -213,7 +224,11 @@ class _LanePlacement:
         return max(homeless, joined) or max(floor(abs(self._shares[node] - old.load(node))) for node in self._nodes)
 
     def _limit_moves(self, order: Sequence[int]) -> None:
-        """Return replicas to their previous owners until at most twice the minimum moves, or no load allows it."""
+        """Cancel moves by returning replicas to their previous owners.
+
+        Stop when at most twice the minimum number of moves remain, or when every further cancellation would put a
+        node's load outside the tolerance.
+        """
         state = self._state
         moves = sum(node not in old for old, row in zip(self._before, state.holders, strict=True) for node in row)
         excess = moves - 2 * self._minimum_moves()

@@ -10,7 +10,7 @@ Q·floor and Q·ceiling of that rack. A rack's floor and ceiling are the fewest 
 that it may hold. The feasibility condition holds because the rules form a laminar matroid, whose Q-fold sums decompose
 into Q bases. Feasibility is therefore known without a search, and the bound below is always achievable.
 
-- The *share* is Q·N divided by weight and capped at Q (water filling).
+- The *share* is a node's part of the Q·N replicas, in proportion to its weight and capped at Q (water filling).
 - The *bound* is max(⌈share⌉, ⌊1.10·share⌋). If the rack rule makes that infeasible, the bound with the lowest ratio to
   its share is incremented repeatedly until a table exists. No valid table has a lower maximum ratio. The other nodes in
   the same rack are then allowed the same ratio.
@@ -122,7 +122,7 @@ def _water_level(weights: Sequence[int], limit: int, total: int | Fraction) -> F
 
 
 def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, total: int) -> list[Fraction]:
-    """Divide ``total`` by weight, using one common water level that is clamped to each rack's limits."""
+    """Divide ``total`` among the nodes by weight, while keeping each rack's sum within that rack's limits."""
     rack_weights = [[weights[node] for node in rack.nodes] for rack in racks]
 
     def held(at: int, level: Fraction) -> Fraction:

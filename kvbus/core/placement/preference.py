@@ -1,4 +1,4 @@
-"""Balancing of the first positions in the partitions' preference lists, in proportion to each node's load.
+"""Balances how often each node is first in a partition's preference list, which is the ordered list of its replicas.
 
 The first replica coordinates requests and, in CP keyspaces, is the leader, so being first adds load to a node. With
 replication factor N, a node that holds ``x`` replicas is first ⌊x/N⌋ or ⌈x/N⌉ times. Giving each replica 1/N of its

@@ -204,7 +204,11 @@ class _GroupPlacement:
                 self._state.drop(partition, max(nodes, key=lambda node: (self._surplus(node), node)))
 
     def _fill(self) -> None:
-        """Fill open slots round-robin, by the ring walk within the quotas or else by an augmenting path."""
+        """Fill the open slots, one per partition in turn.
+
+        A slot goes to the next node on the ring that is below its quota. If no such node may take the slot, fresh
+        replicas are moved along an augmenting path to make room.
+        """
         walks: dict[int, list[int]] = {}
         while waiting := [part for part in range(self._partitions) if self._state.open_slots(part)]:
             for partition in waiting:

@@ -74,7 +74,7 @@ class ChangeRequests:
         self._gate = gate
 
     def parse(self, op: str, fields: Mapping[str, object]) -> ChangeFunction:
-        """Return the requested change as a function of the document that it will change.
+        """Return the requested change as a function from the current document to the next one.
 
         This node's document may be out of date, and other changes may be decided first. Every check that depends on
         members or keyspaces therefore belongs in the returned function, which raises ``BadRequest`` itself.
@@ -85,7 +85,8 @@ class ChangeRequests:
         if op == "admin.replicas":
             return partial(self._gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields)))
         name = _text(fields, "name")
-        # The request concerns the keyspace that has the name now, even if the name is reused before it is decided.
+        # Bind the request to the keyspace that has the name now. That keyspace may be dropped, and its name reused,
+        # before the request is decided.
         generation = self._keyspaces[name].generation if name in self._keyspaces else None
         if op == "admin.keyspace":
             return partial(self._set_keyspace, name, None if "mode" in fields else generation, fields)
@@ -120,9 +121,9 @@ class ChangeRequests:
         return next((mode for mode in modes if self._installed.get(mode, Capabilities()).uses_raft_groups), None)
 
     def restore_modes(self, document: Document) -> Document:
-        """Return the next document, with mode cp restored, if ``document`` has turned a CP keyspace into an AP one.
+        """Repair a document in which an older release has turned a CP keyspace into an AP keyspace.
 
-        Otherwise return ``document`` unchanged.
+        Return the next document with mode cp restored, or ``document`` itself if it needs no repair.
         """
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
@@ -208,7 +209,8 @@ class ChangeRequests:
             self._gate.require_mode(mode, self._installed, document)
         capabilities = self._installed[mode]
         if known is None and capabilities.uses_rev_base:
-            # Revisions keep growing if the name of a restored keyspace is dropped and used again.
+            # Inherit ``rev_base`` from dropped keyspaces of this name. A restore may have raised their revisions, and
+            # the revisions that clients see must keep growing.
             base = replace(
                 base, rev_base=max((each.rev_base for each in document.dropped if each.name == name), default=0)
             )
@@ -223,7 +225,7 @@ class ChangeRequests:
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
             generation=base.generation,
         )
-        # A mode keeps running after its last keyspace has been dropped.
+        # Dropped keyspaces count too, because a mode keeps running after its last keyspace has been dropped.
         is_first = mode not in [each.mode for each in keyspaces.values()] + [each.mode for each in document.dropped]
         if is_first:
             self._check_first_keyspace(mode, document)
@@ -252,7 +254,7 @@ class ChangeRequests:
         """Check that the members can start ``mode`` now."""
         is_leaving = any(document.entries[node].is_leaving for node in document.living())
         if mode not in BUILT_IN and (is_leaving or document.moves or changes.pending_moves(document)):
-            # A mode that does not support rebalancing would stall it forever.
+            # A third-party mode may not support rebalancing, in which case the rebalance would never finish.
             raise Unsupported(f"the first keyspace of mode {mode} cannot be added during rebalancing; retry afterwards")
         if conflict := self._frame_conflict(mode):
             raise Unsupported(f"{conflict}; change frame_kinds in {mode}")

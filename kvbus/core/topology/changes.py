@@ -107,7 +107,8 @@ def cancel_decommission(document: Document, name: str) -> Document:
     entry = document.entries[node]
     if not entry.is_leaving:
         return document
-    # The new goal starts from the current owners. The old goal would cause needless moves, because it omits the member.
+    # Compute the new goal from the current owners. The old goal omits the member, so starting from it would cause
+    # needless moves.
     current = tuple(tuple(each for each in row if not document.entries[each].is_gone) for row in document.owners)
     return with_new_goal(replace(document, goal=current), document.with_entry(node, replace(entry, is_leaving=False)))
 
@@ -153,13 +154,19 @@ def _force_remove_member(document: Document, node: NodeIndex) -> Document:
 
 
 def _shrink_row(document: Document, row: tuple[NodeIndex, ...], count: int) -> tuple[NodeIndex, ...]:
-    """Drop removed owners until ``count`` owners remain. Other nodes will replace any removed owners that stay."""
+    """Drop force-removed owners from ``row`` until it has ``count`` owners.
+
+    Any force-removed owners that stay in the row are replaced by other nodes later.
+    """
     surplus = [owner for owner in row if document.entries[owner].is_gone][: max(0, len(row) - count)]
     return tuple(owner for owner in row if owner not in surplus)
 
 
 def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
-    """Return whether the partition's last replica depends on ``node``. A moving replica needs source and target."""
+    """Return whether removing ``node`` would leave the partition without a complete replica.
+
+    A replica that is being moved is complete only with both its source node and its target node.
+    """
     move = document.moves.get(partition)
     living = [owner for owner in document.owners[partition] if not document.entries[owner].is_gone]
     replicas = [{owner} if move is None or owner != move.target else {owner, move.source} for owner in living]
@@ -200,9 +207,12 @@ def source_of(document: Document, partition: int, target: NodeIndex) -> NodeInde
 def _replaced_owner(document: Document, partition: int, target: NodeIndex) -> NodeIndex | None:
     """Return the owner whose replica ``target`` takes over, or None if the move adds a replica.
 
-    With copysets, several replicas of a partition often move in turn. A lost replica is replaced first. Otherwise the
-    target replaces the nearest owner, so that the replicas stay spread over racks and data centres between the moves.
-    Other clusters may have members of earlier versions, which always choose the first owner.
+    With copysets, several replicas of a partition often move in turn. A force-removed owner is replaced first. If there
+    is none, the target replaces an owner in its own data centre and rack where possible. The replicas then stay spread
+    over racks and data centres between the moves.
+
+    Without copysets, the first departing owner is chosen. Such a cluster may have members on older releases, which
+    always make that choice.
     """
     leaving = [owner for owner in document.owners[partition] if owner not in document.goal[partition]]
     new = document.entries[target].member
@@ -227,8 +237,8 @@ def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterab
         else:
             row[row.index(source)] = target
         if source is None:
-            # After one replica is added, quorums still intersect those of the previous replica count, but not those of
-            # a lower count.
+            # After one replica is added, the new quorums still intersect the quorums from before the addition. They may
+            # not intersect those from two additions ago, so the epochs before the previous addition become invalid.
             least, grown = max(least, document.grown), epoch
         elif document.entries[source].is_gone:
             # The new replica lacks the previous owner's data, so quorums of earlier epochs are no longer valid.
@@ -294,10 +304,11 @@ def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
 
 
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:
-    """Return ``document``, under the same epoch, with mode cp for every keyspace that has it in ``modes``.
+    """Return ``document`` with mode cp for every keyspace that has that mode in ``modes``. The epoch is unchanged.
 
-    Earlier versions could decide a document that turned a CP keyspace into an AP one. Such a keyspace's records are
-    still CP records, which the AP mode cannot read. A reused name may have another mode, so it is exempt.
+    Older releases could decide a document that turned a CP keyspace into an AP keyspace. Such a keyspace's records are
+    still CP records, which the AP mode cannot read. A keyspace that reuses the name of a dropped keyspace is left
+    unchanged, because it may really have another mode.
     """
     keyspaces = tuple(
         Keyspace(name=each.name, mode="cp")

@@ -22,7 +22,10 @@ from kvbus.core.types import Epoch, NodeIndex
 
 FORMAT = 1
 FORMAT_WITH_FEATURES = 2
-"""The format of a document that has ``features``. Versions that would ignore that field reject this format."""
+"""The format number of a document that has ``features``.
+
+Older releases reject this number. They would otherwise load the document and ignore its features.
+"""
 FIRST_EPOCH = Epoch(1)
 KEYSPACE_SETTINGS = ("name", "mode", "r", "w", "availability", "conflicts")
 """The settings that are stored for every keyspace. Settings that belong to features are added only if used."""
@@ -96,7 +99,10 @@ class Document:
     founding_replicas: int | Mapping[str, int] | None = None
     """The replication factor with which the cluster was created, if ``replicas`` has been raised since."""
     dropped: tuple[DroppedKeyspace, ...] = ()
-    """All keyspaces that were ever dropped, oldest first. A member may return with their records at any time."""
+    """All keyspaces that were ever dropped, oldest first.
+
+    The list is never shortened, because a member that was down may return with their records at any time.
+    """
 
     @property
     def copysets(self) -> bool:
@@ -108,7 +114,7 @@ class Document:
         return sum(each.name == name for each in self.dropped)
 
     def keyspaces_with(self, others: Mapping[str, Keyspace]) -> dict[str, Keyspace]:
-        """Return the document's keyspaces by name, together with those ``others`` that it has not dropped."""
+        """Return the document's keyspaces by name, plus the keyspaces in ``others`` that have not been dropped."""
         kept = {name: each for name, each in others.items() if each.generation >= self.generation_of(name)}
         return kept | {each.name: each for each in self.keyspaces}
 
@@ -124,9 +130,9 @@ class Document:
         """Return the Paxos acceptors for the next document.
 
         The acceptors are the witnesses and the owners of partitions. Other members are excluded, because a new node
-        might never start. If the number of acceptors is even, the last owner is left out, since that owner would only
-        enlarge the majority. The first change needs all members, because earlier versions do not support topology
-        documents.
+        might never start. If the number of acceptors would be even, the last owner does not vote, since that owner
+        would only enlarge the majority. For the cluster's first change, every member is an acceptor, because a member
+        might run an older release that does not support topology documents.
         """
         if self.epoch == 1:
             return self.living()
@@ -152,16 +158,20 @@ class Document:
     def is_decided_by(
         self, answers: Mapping[NodeIndex, str], after: Document | None, unable: Collection[NodeIndex] = ()
     ) -> bool:
-        """Return whether the acceptors in ``answers``, each with its ``voter`` name, form a quorum for ``after``.
+        """Return whether the acceptors in ``answers`` form a quorum for the proposed document ``after``.
 
-        A majority of the acceptors is a quorum if each of them answers with the voter name that this document has
-        registered for it. Otherwise all acceptors must respond, except for one that ``after`` force-removes or
-        replaces. With three or more acceptors, any two such quorums still intersect.
+        ``answers`` maps each acceptor that has responded to its voter name (see :class:`Entry`). There are two kinds of
+        quorum:
 
-        No voter names are registered before the first change. For that change, any minority may fail to vote, provided
-        that the change force-removes or replaces those acceptors. The minority may also include acceptors that are
-        ``unable`` to write their vote. This is safe because their rejection shows that their version supports topology
-        documents.
+        - A majority of the acceptors, each with the voter name that this document has registered for it.
+        - All acceptors, under any names. One acceptor may be missing if ``after`` force-removes or replaces it.
+
+        With three or more acceptors, any two such quorums intersect.
+
+        No voter names are registered before the cluster's first change. For that change, any minority may be missing,
+        provided that the change force-removes or replaces those acceptors. The minority may also include the acceptors
+        in ``unable``, which responded but could not write their vote to disk. This is safe because their response shows
+        that their release supports topology documents.
         """
         voters = self.voters()
         valid_voters = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]

@@ -1,8 +1,8 @@
 """The safety check of a force-removal: the remaining members must have every acknowledged write.
 
-A link does not prove that a member has data: its data directory may be empty or restored. The node that proposes the
-removal therefore asks the members for a report on their replicas, and checks the reports against the topology document
-that the removal changes.
+A connected member does not necessarily have its data, because its data directory may have been emptied or restored. The
+node that proposes the removal therefore asks each member whether its replicas are complete. It checks these *reports*
+against the topology document from which the members would be removed.
 """
 
 from __future__ import annotations
@@ -59,13 +59,16 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
 def own_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
     """Return this node's report."""
     is_rebuilding = any(mode.status().get("filling") for mode in modes.values())
-    # At most one mode has Raft groups. A mode that does not inherit from the port may lack the method.
+    # At most one mode has Raft groups. A mode that does not inherit from the ``Mode`` protocol may lack the method.
     states = [mode.replica_states() for mode in modes.values() if hasattr(mode, "replica_states")]
     return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()})
 
 
 class ForceRemoval:
-    """One request to force-remove members without ``force``. ``query`` identifies the reports that answer it."""
+    """The check of one ``kvbus leave --lost`` request that was sent without ``--force``.
+
+    ``query`` is the id that the members' reports for this request carry.
+    """
 
     def __init__(
         self,
@@ -110,11 +113,11 @@ class ForceRemoval:
         self._reports.pop(member, None)
 
     def apply(self, document: Document) -> Document | None:
-        """Return the document without the members, or None while it is too early to decide.
+        """Return the document without the removed members, or None while the check still waits for reports.
 
         Raises:
             BadRequest: The removal is invalid, or acknowledged writes may be lost.
-            NoQuorum: Writes may be lost, and too few members are reachable to decide anything.
+            NoQuorum: Writes may be lost, and too few members are reachable to decide any membership change.
         """
         after = self._remove(document)
         if after is document:
@@ -144,7 +147,8 @@ class ForceRemoval:
 def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> int:
     """Return a bit mask of the AP owners whose rebuild makes the removal unsafe.
 
-    These owners are being rebuilt, and together with the removed members they form a write majority.
+    The removal is unsafe if a majority of a partition's owners are either removed or being rebuilt. An acknowledged
+    write may have reached only those owners.
     """
     staying = mask_of(after.living())
     lost = mask_of(document.living()) & ~staying
@@ -182,7 +186,8 @@ def _doubtful_replicas(
     # In a large group that shrinks, the replicas that lack an entry may become a majority.
     new_group = mask_of(after.owners[number]) | witnesses
     may_outvote = majority(group) + majority(new_group) <= group.bit_count()
-    # A later removal relies on a majority of the smaller group having every committed entry.
+    # A later removal assumes that every committed entry is on a majority of the smaller group. Check that this will be
+    # true.
     dropped = group.bit_count() - new_group.bit_count()
     may_fall_short = dropped > 0 and majority(group) - dropped < majority(new_group)
     if with_data.bit_count() > spare and not may_outvote and not may_fall_short:
@@ -194,12 +199,15 @@ def _doubtful_replicas(
         return new_group & ~current
     if may_fall_short and (new_group & current).bit_count() < majority(new_group):
         return new_group & ~current
-    # Members that are still running could commit further entries with only one of the remaining replicas.
+    # A removed member that is still running could commit further entries that reach only one remaining replica.
     return new_group if may_outvote and group & lost & reachable else 0
 
 
 def _current_replicas(states: Mapping[NodeIndex, ReplicaState]) -> int:
-    """Return a bit mask of the replicas that have every committed entry. ``states`` must overlap every majority."""
+    """Return a bit mask of the replicas that have every committed entry.
+
+    ``states`` must include at least one replica of every possible majority.
+    """
     newest = max((state.last_term, state.last_index) for state in states.values())
     term = max(state.term for state in states.values())
     current = mask_of([node for node, state in states.items() if (state.last_term, state.last_index) == newest])

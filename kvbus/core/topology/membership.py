@@ -50,7 +50,10 @@ _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
 _RETRY_AFTER_MS = 1000
 _GATHER_SECONDS = 30.0
-"""How long a move waits to be batched with others, because each document stalls all members for several fsyncs."""
+"""How long a node may delay reporting a move's progress in order to batch it with other moves.
+
+Batching matters because each new document stalls all members for several fsyncs.
+"""
 
 
 class Membership:
@@ -182,8 +185,8 @@ class Membership:
             self._previews.append((call, apply))
             return
         self._paxos.changes.append(Change(apply, partial(self._done, call), deadline))
-        # This node's own proposal goes last. It has no deadline and may be waiting for the member that is to be
-        # force-removed.
+        # Put this node's own proposal last, so that it cannot block a force-removal. That proposal has no deadline, and
+        # it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
 
     def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
@@ -261,8 +264,8 @@ class Membership:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
         document = self._paxos.kept.document
         if document.epoch == 1 and not self._has_joined:
-            # A node that joined under the first document must register its voter name itself, because a node stores
-            # only later documents.
+            # There is nothing to propose before the first change. The exception is a node that joined under the first
+            # document: that document is not stored, so the node must register its voter name itself.
             return
         if now >= self._announce_at:
             self._announce_at = now + _REANNOUNCE_SECONDS
@@ -295,7 +298,8 @@ class Membership:
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
             if changes.finish_decommission(document, me) is document:
                 return None
-            # The node's links close when it leaves, which would abort the requests that it has in flight for clients.
+            # Stop accepting requests and finish those in flight first. The node's links close when it leaves, which
+            # would abort them.
             self.is_closed = True
             if not any(mode.pending() for mode in modes):
                 return partial(changes.finish_decommission, node=me)

@@ -105,7 +105,8 @@ class Paxos:
         self._unable: list[NodeIndex] = []
         self._retry_at = 0.0
         self._refusals = 0
-        # The change for which the current round began, and the change whose result voters may have accepted.
+        # ``_prepared_for`` is the change for which the current round began. ``_proposed_for`` is the change that was
+        # last sent in an accept phase, so acceptors may have accepted it.
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
         self._proposed_under = 0
@@ -246,8 +247,8 @@ class Paxos:
 
         The change might only seem to be in effect because this node has missed a newer document.
         """
-        # The first change needs the vote of every member that can write to its disk. A member that has not voted
-        # therefore cannot have missed a document.
+        # The cluster's first change needs the vote of every member that can write to its disk. If this node has not
+        # voted, that change has not been decided, so the node cannot have missed a document.
         is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
         return change.deadline < inf and change is not self._proposed_for and not is_unchanged
 
@@ -287,7 +288,7 @@ class Paxos:
         self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
         for node in self.kept.document.voters():
             if kind == PREPARE and node != self._me:
-                # An acceptor votes only on the epoch after its own document, so it needs the current one first.
+                # An acceptor votes only on the successor of its own document, so send it the current document first.
                 send(node, announcement_frame(self.kept.document))
             self._send(kind, node, {"ballot": self._ballot, **fields}, send)
 

@@ -24,7 +24,9 @@ _NO_LOWERING = "the replication factor cannot be lowered; copy the data into a n
 
 
 def raise_replicas(document: Document, replicas: ReplicationFactor, keyspaces: Iterable[Keyspace]) -> Document:
-    """Raise the replication factor, or give a new data centre replicas. ``keyspaces`` are those that use R and W.
+    """Raise the replication factor, or add replicas in a new data centre.
+
+    ``keyspaces`` are the keyspaces that use the quorum sizes R and W.
 
     Raises:
         BadRequest: The change would remove replicas, or a keyspace's read and write quorums would stop overlapping.
@@ -37,7 +39,8 @@ def raise_replicas(document: Document, replicas: ReplicationFactor, keyspaces: I
     if replicas == before:
         return document
     _reject_lowering(document, replicas)
-    # The checked settings are stored, because a keyspace's default quorums depend on each node's configuration file.
+    # Store the checked R and W in the document. They would otherwise come from each node's own configuration file, and
+    # could differ between nodes.
     stored = {each.name: each for each in document.keyspaces}
     for keyspace in keyspaces:
         _require_overlap(keyspace, before, replicas)
@@ -80,7 +83,7 @@ def _most_replicas_by_dc(document: Document) -> Counter[str]:
 
 
 def _require_overlap(keyspace: Keyspace, before: ReplicationFactor, after: ReplicationFactor) -> None:
-    """Reject a change that takes R + W > N away from a keyspace. A keyspace that never had it may stay as it is."""
+    """Reject the change if the keyspace has R + W > N before it but not after it."""
     if _quorums_overlap(keyspace, before) and not _quorums_overlap(keyspace, after):
         command = f"kvbus keyspace set {keyspace.name} --r quorum --w quorum"
         if not isinstance(after, int) and len(after) > 1:

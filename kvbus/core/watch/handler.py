@@ -196,7 +196,10 @@ class Watches:
             self._waiting.remove(watch)
 
     def _answer(self, watch: Watch, now: float, out: Effects) -> bool:
-        """Answer a watch if it has changes, has lost its position or has timed out. Return whether it was answered."""
+        """Answer a watch if it has changes or has timed out, and return whether it was answered.
+
+        If the change log no longer reaches back to the watch's position, the reply is ``lost``.
+        """
         found = self._changes.since(watch.number, watch.heads, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS)
         if found is not None and not found[0] and now < watch.until:
             watch.number = found[1]
@@ -244,7 +247,10 @@ class Watches:
 
 
 def _check_placement(keyspace: Keyspace, stated: object) -> None:
-    """Reject a client that would assign the keys to other partitions, because it could miss deletes."""
+    """Reject a client that assumes another placement for the keyspace.
+
+    Such a client would assign keys to the wrong partitions, so it could miss deletes.
+    """
     if stated is None and keyspace.placement != "keys":
         raise Unsupported(
             f"keyspace {keyspace.name} has placement {keyspace.placement}, which a watch must state in the field "

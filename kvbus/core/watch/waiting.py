@@ -45,9 +45,10 @@ class EngineHeads:
 
 @dataclass(slots=True)
 class Watch:
-    """A request for the changes after change ``number``. It times out at ``until`` (monotonic seconds).
+    """A request for the changes after the sequence number ``number`` in the node's change log.
 
-    ``id`` increases in the order of arrival. ``is_led`` is True if its partitions had leaders at the last check.
+    The request times out at ``until`` (monotonic seconds). ``id`` increases in the order of arrival. ``is_led`` is True
+    if all watched partitions had a Raft leader at the last check.
     """
 
     id: int
@@ -124,7 +125,7 @@ class WaitingWatches:
         return list(self._by_id.values())
 
     def matching(self, engine_keys: Iterable[bytes]) -> list[Watch]:
-        """Return the watches that cover at least one of the keys, in the order of arrival."""
+        """Return the watches whose prefix and partitions match at least one of the keys, in the order of arrival."""
         changed: dict[bytes, int] = {}
         for key in engine_keys:
             for length in self._prefix_lengths:
