@@ -16,7 +16,7 @@ _yield: Callable[[], object] = getattr(os, "sched_yield", lambda: sleep(0))
 
 
 class CpuYield:
-    """A callable that yields the CPU to any process that is waiting for the CPU.
+    """A callable that lets another waiting process use the CPU.
 
     On a machine whose CPUs are never idle, a job that always yields would starve. A job therefore spends at most a
     quarter of its time yielding, measured from the first call.

@@ -27,7 +27,10 @@ _WATCH_SECONDS = 0.1
 _IDLE_WATCH_SECONDS, _IDLE_AFTER_SECONDS = 1.0, 2.0
 _TURN_SECONDS = 0.01
 _TIMER_SECONDS = 0.001
-"""Padding for timers. uvloop counts whole milliseconds, and a timer that fires early causes useless steps."""
+"""Seconds added to each timer's delay.
+
+uvloop counts whole milliseconds, so a timer could otherwise fire early and cause useless steps.
+"""
 
 Trace = Callable[[str, dict[str, object]], None]
 
@@ -64,8 +67,8 @@ class Driver:
         self._turn_scheduled = False
         # Seconds to wait before the next turn. This throttles writes when the engine's worker has fallen behind.
         self._throttle_seconds = 0.0
-        # A callback that schedules a periodic job for a keyspace mode (AP or CP) that has just started. It takes the
-        # job's name and the job's interval in seconds.
+        # The driver calls this when a keyspace mode (AP or CP) has just started and needs a periodic job scheduled. The
+        # arguments are the job's name and its interval in seconds.
         self.on_new_job: Callable[[str, float], object] = lambda name, every: None
         self.lag_seconds = 0.0
         self._reclaimer = process_reclaimer()
@@ -146,9 +149,10 @@ class Driver:
         self._turn()
 
     def _step(self, tick: Tick, turn_ends: float = 0.0) -> None:
-        """Step the node and start the commit that it requests. Step again for as long as commits finish promptly.
+        """Step the node, and start the commit that the node requests. If the commit finishes quickly, step again.
 
-        Until ``turn_ends``, input that arrives during a commit is added to the next step.
+        ``turn_ends`` is a monotonic time. Before that time, input that arrives during a commit is added to the next
+        step.
         """
         self._turns += 1
         commits = self._commits
@@ -177,7 +181,8 @@ class Driver:
         self._syncer.clear_signal()
         try:
             if not self._commits.has_result():
-                # A maintenance job may have collected the fsync, and batches may have been queued behind it.
+                # A maintenance job may already have consumed the fsync's result. Batches that were queued during that
+                # fsync still need a commit, so start one.
                 self._commits.begin(is_requested=False)
                 if not self._commits.has_result():
                     return
@@ -270,9 +275,10 @@ class Driver:
         self._poll_timer = self._loop.call_later(planned - monotonic(), self._on_poll_timer, planned)
 
     def _sync_when_due(self) -> None:
-        """Let the engine fsync earlier writes.
+        """Let the engine fsync earlier writes if their fsync is due.
 
-        With ``sync = "interval"``, a later write normally triggers the fsync, but there may be no later write.
+        With ``sync = "interval"``, the next write normally triggers the fsync. This call is needed when no further
+        write arrives.
         """
         try:
             self._commits.poll()

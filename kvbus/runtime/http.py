@@ -88,5 +88,9 @@ class HttpServer(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Leave signals to the node. ``/readyz`` must keep reporting "not ready" while the node drains its requests."""
+        """Install no signal handlers, because the node handles signals.
+
+        uvicorn's handlers would stop this server, but ``/readyz`` must keep reporting "not ready" while the node drains
+        its requests.
+        """
         yield

@@ -56,7 +56,7 @@ def join_cluster(
                 reply = _request_join(address, request, keys, attempt)
             except ClientError as error:
                 if error.code in ("bad_request", "unsupported", "unauthorized"):
-                    # Older releases do not know this operation.
+                    # An error that names the operation comes from an older release, which does not know ``admin.join``.
                     fix = "; upgrade all members first" if "admin.join" in str(error) else ""
                     raise ConfigError(f"{address} rejected the join request of {me.name}: {error}{fix}") from error
                 reason = str(error)

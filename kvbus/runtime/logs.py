@@ -43,9 +43,9 @@ def configure_logs(node: str, file: str | None = None) -> None:
         )
     )
     logging.basicConfig(level=logging.INFO, handlers=[handler])
-    # APScheduler warns about every run that a busy node skips.
+    # Hide APScheduler's warnings, because it warns about every job run that a busy node skips.
     logging.getLogger("apscheduler").setLevel(logging.ERROR)
-    # uvicorn warns about every request that is not valid HTTP, so any client could flood the log.
+    # Hide uvicorn's warnings. It warns about every request that is not valid HTTP, so any client could flood the log.
     logging.getLogger("uvicorn").setLevel(logging.ERROR)
 
 

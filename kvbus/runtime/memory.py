@@ -15,7 +15,7 @@ from pathlib import Path
 
 _STATM = Path("/proc/self/statm")
 _CHECK_SECONDS = 0.95
-"""Slightly less than the one-second poll interval of an idle node."""
+"""The minimum time between checks. It is just below the poll interval of an idle node, so that every poll checks."""
 _EAGER_SECONDS = 30.0
 _RETRY_SECONDS = 60.0
 _BUSY_TURNS = 100

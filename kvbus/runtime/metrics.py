@@ -21,7 +21,7 @@ from kvbus.core.types import NodeIndex
 
 Gauges = Callable[[], Mapping[str, float]]
 Refused = Mapping[tuple[str, str], int]
-"""Maps each pair of a listening port's name and a reason to the number of rejected connections."""
+"""Maps (name of a listening port, reason for the rejection) to the number of rejected connections."""
 
 
 class NodeCollector(Collector):
@@ -202,7 +202,7 @@ def _group_leader_metric(topology: Topology, me: NodeIndex, leaders: Mapping[int
 
 
 def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield the node's CPU time and free disk space. These values exist only on a real machine."""
+    """Yield the node's CPU time and free disk space. A simulated node has neither value."""
     if "loop_busy_ms_total" in used:
         yield CounterMetricFamily(
             "kvbus_loop_busy_seconds",

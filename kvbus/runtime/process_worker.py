@@ -92,7 +92,8 @@ class ProcessWorker:
             pool = self._pool
             future = pool.submit(run_off_disk_cpus, self._folder, job, argument)
         except (BrokenProcessPool, OSError) as error:
-            # A pool whose process failed to start would keep this job and run it along with the next one.
+            # Discard the pool. If its process failed to start, the pool would keep this job and run it along with the
+            # next job.
             self._pool = None
             self._loop.call_soon(self._finish, done, WorkerDied(f"the worker process is unavailable: {error}"))
             return

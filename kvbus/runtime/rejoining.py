@@ -24,7 +24,10 @@ from kvbus.runtime.transport.sockets import Log
 from kvbus.wire.cbor import dumps
 
 _MARKER = "DISCARDING"
-"""This file exists while the directory is being emptied. After a crash, the next start sees it and finishes the job."""
+"""The name of a file that exists while the directory is being emptied.
+
+If the node crashes meanwhile, it finds this file at its next start and finishes emptying the directory.
+"""
 _KEPT = (_MARKER, "LOCK", "lost+found")
 _TIMEOUT_SECONDS = 2.0
 
@@ -63,7 +66,7 @@ def _was_removed(disk: OsDisk, config: NodeConfig, log: Log) -> bool:
     node = document.named(config.name)
     if node is None:
         return any(entry.member.name == config.name for entry in document.entries)
-    # A node that was force-removed while it was down has not heard of its removal.
+    # Ask the current members, because a node that was force-removed while it was down has no record of its removal.
     nodes = _current_nodes(config, log)
     if node >= len(nodes) or not _is_same_cluster(identity, nodes):
         return False
@@ -90,8 +93,8 @@ def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object
 def _is_same_cluster(identity: NodeIdentity, nodes: Sequence[Mapping[str, object]]) -> bool:
     """Return whether ``nodes`` include a peer that this data directory has recorded.
 
-    The cluster's name is not enough, because two clusters may have the same name. A directory that has recorded no peer
-    holds no data.
+    Comparing cluster names is not enough, because two clusters may have the same name. The result is also True if the
+    directory has recorded no peer, because such a directory holds no data.
     """
     met = {known.node_id for known in identity.known.values()}
     return not met or any(node.get("node_id") in met for node in nodes)

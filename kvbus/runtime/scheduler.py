@@ -87,7 +87,7 @@ class Scheduler:
         self._is_stopped = False
         self._every: dict[str, timedelta] = {}
         now = clock()
-        # The node wakes up at every whole second anyway, so jobs that are aligned to one cause no extra wake-ups.
+        # Align the jobs to whole seconds. The node wakes up at those times anyway, so the jobs cause no extra wake-ups.
         self._begun = self._time.now() - timedelta(seconds=now % 1)
         for job in jobs:
             self.add(job)
@@ -115,8 +115,8 @@ class Scheduler:
     def stop(self) -> None:
         """Stop starting new runs."""
         self._is_stopped = True
-        # The library shuts down in a later turn of the loop. Unless it is paused, it may submit a run before that, then
-        # cancel the run and log the cancellation as an error.
+        # Pause first, because APScheduler shuts down only in a later iteration of the event loop. Until then it could
+        # submit a run, which the shutdown would cancel and log as an error.
         self._scheduler.pause()
         self._scheduler.shutdown(wait=False)
 

@@ -84,7 +84,7 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(server.run())
     except OSError as error:
-        # The error of a failed write contains no file name.
+        # The error of a failed write contains no file name, so report the data directory instead.
         error.filename = error.filename or config.data_dir
         raise
 
@@ -229,7 +229,8 @@ class Server:
         node.stopping = True
         driver.run_job(STOP_JOB)
         give_up = monotonic() + _DRAIN_SECONDS
-        # Requests that were sent just before the stop are still in transit and also need a reply.
+        # Wait briefly, because requests that were sent just before the stop signal are still in transit and need a
+        # reply.
         await asyncio.sleep(_LAST_REQUESTS_SECONDS)
         while (node.pending() or transport.has_pending_input) and monotonic() < give_up:
             await asyncio.sleep(_DRAIN_STEP_SECONDS)

@@ -36,7 +36,7 @@ def detach_standard_error(file: str | None = None) -> None:
 
 
 class BackgroundWriter(RawIOBase):
-    """A stream that queues writes for a thread, which passes them to ``descriptor`` and drops those that fail."""
+    """A stream whose writes are queued. A thread writes the data to ``descriptor`` and drops them on an error."""
 
     name = "<stderr>"
 

@@ -1,1 +1,1 @@
-"""Credentials files, which identify a cluster's nodes and authorize its clients, and their generation."""
+"""Reading and generating credentials files. These files identify a cluster's nodes and authorize its clients."""

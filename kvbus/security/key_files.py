@@ -30,7 +30,8 @@ KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
 """The name of the client that is created together with the cluster key."""
 _CLIENT_FIELDS = ("key", "role", "keyspaces")
-# Allow a file that is owned by root and readable by the program's group. Orchestrators mount secrets that way.
+# Permission bits that a secret file must not have. A file that root owns may be readable by its group, because
+# orchestrators mount secrets that way.
 _FORBIDDEN_BITS, _FORBIDDEN_BITS_IF_ROOT_OWNED = 0o077, 0o037
 
 
@@ -95,7 +96,9 @@ def client_key(path: Path) -> ClientKey:
 
 
 def read_table(path: Path) -> Mapping[str, object]:
-    """Read a TOML file. This avoids the configuration loader, which would make clients import pydantic.
+    """Read a TOML file.
+
+    This function does not use the configuration loader, because clients would then have to import pydantic.
 
     Raises:
         ConfigError: The file cannot be read or parsed.

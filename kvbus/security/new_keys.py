@@ -133,7 +133,7 @@ def _write_cluster(folder: Path, pairs: Sequence[KeyPair]) -> None:
     clients = {path: client_key(path) for path in folder.glob("*.key") if path.name != CLUSTER_FILE}
     _write_cluster_file(folder, pairs)
     for path, key in clients.items():
-        # The directory may also contain credentials for other clusters.
+        # Update only this cluster's clients, because the directory may also contain credentials for other clusters.
         if before.intersection(key.servers):
             _write_client(path, ClientKey(servers, key.own))
 
@@ -172,7 +172,7 @@ def _write_client(path: Path, key: ClientKey, name: str = "") -> None:
 
 def _write_clients(folder: Path, text: str) -> None:
     """Replace ``clients.toml``, after checking that nodes can parse the new text."""
-    # The file may be a symbolic link into a version-controlled directory.
+    # Resolve the path, because the file may be a symbolic link into a version-controlled directory.
     path = (folder / CLIENTS_FILE).resolve()
     fresh = path.with_name(f"{path.name}.new")
     _write(fresh, text, _PUBLIC_MODE)
@@ -185,7 +185,7 @@ def _write_clients(folder: Path, text: str) -> None:
 
 
 def _write(path: Path, text: str, mode: int = _SECRET_MODE) -> None:
-    """Write a file atomically, so that it is never visible with partial contents or other permissions."""
+    """Write a file atomically, so that it is never visible with partial contents or the wrong permissions."""
     fresh = path.with_name(f"{path.name}.tmp")
     fresh.unlink(missing_ok=True)
     try:

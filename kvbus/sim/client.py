@@ -27,17 +27,17 @@ class Port(Protocol):
     def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
         """Deliver one request to a node.
 
-        ``life`` identifies the current session of the client's connection. The reply is passed to
-        :meth:`ClientShell.take_reply` together with that value.
+        ``life`` is the session number of the client's connection, which increases with each reconnect. The reply is
+        passed to :meth:`ClientShell.take_reply` together with that number.
         """
         ...
 
 
 class ClientShell:
-    """The simulated transport of one client, which replaces the socket layer of the real clients.
+    """The simulated transport of one client. It takes the place of a real client's sockets.
 
-    ``end`` is the client's network endpoint. The client is on the same side of every network partition as the node
-    ``beside``. If ``beside`` is None, network partitions do not affect the client.
+    ``end`` is the client's network endpoint. During a network partition, the client is always on the same side as the
+    node ``beside``. If ``beside`` is None, network partitions do not affect the client.
     """
 
     def __init__(

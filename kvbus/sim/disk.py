@@ -34,7 +34,8 @@ class MemoryDisk:
 
     def __init__(self) -> None:
         self.files: dict[str, MemoryFile] = {}
-        # The durable directory entries. A renamed file may have both its old and its new name after a power failure.
+        # The directory entries as of the last directory fsync. A file that was renamed since then may have both its old
+        # and its new name after a power failure.
         self._durable_files: dict[str, MemoryFile] = {}
         self.capacity_bytes: int | None = None
         self.stamped = ""
@@ -45,7 +46,7 @@ class MemoryDisk:
         self.on_step: Callable[[], None] = lambda: None
 
     def stamp(self) -> str:
-        """Return ``stamped``, the identifier by which a node detects a copied directory. It survives a crash."""
+        """Return ``stamped``, the identifier by which a node detects a copied directory. A crash does not change it."""
         return self.stamped
 
     def restamp(self) -> str:
@@ -130,7 +131,10 @@ class MemoryDisk:
         self._make_names_durable(*(path for path in names if "/" not in path[len(prefix) :]))
 
     def remove(self, path: str) -> None:
-        """Truncate the file to half its size and then remove it, so that a crash can interrupt the removal."""
+        """Remove the file in two steps, so that a crash can interrupt the removal.
+
+        The first step truncates the file to half its size.
+        """
         self.check(self.fail_write)
         file = self._lookup(path)
         if sum(other is file for other in self.files.values()) == 1:

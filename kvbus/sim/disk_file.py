@@ -68,7 +68,8 @@ class MemoryFile:
     def begin_sync(self) -> None:
         """Raise an I/O error if the disk is set to fail fsyncs.
 
-        There is nothing else to simulate, because any unsynced byte may already survive a power failure.
+        The early writeback itself needs no simulation, because a simulated power failure may keep any unsynced byte
+        anyway.
         """
         self._disk.check(self._disk.fail_sync)
 
@@ -146,7 +147,8 @@ class MemoryFile:
             unsynced = self._some_sectors(rng, unsynced)
         fill = rng.choice((0, self._fill_step_bytes and rng.randint(0, 5000)))
         if outcome == "torn" and (fill or self._blank_bytes > len(synced) + len(unsynced)):
-            # Preallocated zeros are overwritten in whole sectors.
+            # Round the torn write down to a sector boundary, because preallocated zeros are overwritten in whole
+            # sectors.
             whole = (len(synced) + len(unsynced)) // _SECTOR_BYTES * _SECTOR_BYTES
             unsynced = unsynced[: max(0, whole - len(synced))]
         return synced + unsynced + bytes(max(fill, self._blank_bytes - len(synced) - len(unsynced)))

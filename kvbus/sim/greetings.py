@@ -1,4 +1,4 @@
-"""The simulated peer handshake, which opens every connection between nodes, as it does in a real cluster."""
+"""The simulated peer handshake. As in a real cluster, every connection between nodes begins with a handshake."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class Greetings:
         """
         greeter, greeted = self._processes[near], self._processes[far]
         if near >= len(greeted.topology.members) and greeter.config.name in greeted.topology.index:
-            # The receiver does not know this member yet. A real node would mistake it for an earlier member of the same
-            # name, and would close the link when the first frame arrived.
+            # The receiver does not know the sender yet. A real receiver would mistake the sender for an earlier member
+            # of the same name, and would close the link when the first frame arrived.
             return False
         hello = greeter.assembly.handshake.hello_to(greeted.config.name)
         refusal = self._validate_hello(greeted, hello, "hello")
@@ -40,8 +40,8 @@ class Greetings:
         if self._validate_hello(greeter, welcome, "welcome") is not None:
             return False
         if far >= len(greeter.topology.members):
-            # The sender was emptied or restored and does not know this member yet. A real node would therefore have no
-            # link to the member.
+            # The sender's data directory was emptied or restored, so the sender does not know the receiver yet. A real
+            # sender would therefore have no link to the receiver.
             return False
         greeter.arrivals.peer_epochs.append((far, welcome.epoch))
         greeter.take_welcome(greeted.assembly.handshake.needs_rebuild(hello))

@@ -34,7 +34,11 @@ _GOODBYE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
 _RETRANSMIT_SECONDS = (0.2, 0.7)
 _DUPLICATE_DELAY_SECONDS = (0.01, 2.0)
-"""Two alternative limits on a duplicate's delay, so that it arrives at once or after the replies to the original."""
+"""The upper limits on a duplicate's delay. One of the two is chosen at random for each duplicate.
+
+With the short limit, the duplicate arrives almost at once. With the long limit, it can arrive after the replies to the
+original.
+"""
 _DELAY_SECONDS = 0.0002
 _DELAY_SPREAD_SECONDS = 0.0018
 
@@ -82,8 +86,9 @@ class Connection:
         self.far = far
         self.greet = greet
         self.on_change = on_change
-        # ``is_up`` is True if the initiator may send. ``life`` identifies the current session of this connection.
-        # Messages of the current session still arrive after their sender has exited.
+        # ``is_up`` is True if the initiator may send. A session lasts from one connect to the next loss of the
+        # connection. ``life`` identifies the current session, and ``lives`` counts the sessions. Messages of the
+        # current session still arrive after their sender has exited.
         self.is_up = False
         self.life: object | None = None
         self.lives = 0
@@ -130,7 +135,7 @@ class Network:
         self._distances.update(dict.fromkeys(ways, seconds))
 
     def seat(self, end: int, beside: int | None) -> None:
-        """Put the endpoint ``end`` on the same side of every network partition as the node ``beside``.
+        """Keep the endpoint ``end`` on the same side as the node ``beside`` during any network partition.
 
         If ``beside`` is None, network partitions do not affect the endpoint.
         """
@@ -157,9 +162,9 @@ class Network:
         return True
 
     def appear(self, end: int) -> None:
-        """Register a new process at ``end``.
+        """Register a new process at the endpoint ``end``.
 
-        Its incoming connections are re-established, and old messages are dropped.
+        Connections to that endpoint are re-established, and the messages that were in flight on them are dropped.
         """
         self._present[end] = None
         for connection in self._connections_of(end):

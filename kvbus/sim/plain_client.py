@@ -21,7 +21,10 @@ _UNSENT = {"ok": False, "error": error_map(Unreachable("there is no connection t
 
 
 class PlainClient:
-    """A client of ``node``, on that node's side of every network partition. ``end`` is its network endpoint."""
+    """A client that is connected to ``node``. A network partition never separates the client from that node.
+
+    ``end`` is the client's network endpoint.
+    """
 
     def __init__(self, end: int, node: int, timeline: Timeline, network: Network, port: Port) -> None:
         self.end = end
@@ -36,7 +39,7 @@ class PlainClient:
         self.node = node
 
     def move_to(self, node: int) -> None:
-        """Reconnect to another node, and move to that node's side of network partitions."""
+        """Reconnect to another node. From now on, a network partition never separates the client from the new node."""
         self._network.disconnect(self._connection)
         self._link_changed(False)
         self._network.seat(self.end, node)
@@ -44,7 +47,7 @@ class PlainClient:
         self.node = node
 
     def ask(self, fields: Fields, then: Then, *, patience: float) -> None:
-        """Send a request. ``then`` is called exactly once, within ``patience`` seconds."""
+        """Send a request. The callback ``then`` is called exactly once, after at most ``patience`` seconds."""
         number, connection = next(self._ids), self._connection
         body = dumps({"id": number, **fields})
         arrive = partial(self._port.deliver, connection.far, self.end, connection.lives, body)

@@ -100,8 +100,8 @@ class Process:
         self._life: object | None = None
         self.is_paused = False
         self.ended_at = 0.0
-        # The offset that is added to the wall clock when a new or restored data directory chooses its incarnation (the
-        # number that distinguishes each start of a node).
+        # Milliseconds that are added to the wall clock when the node starts from a new or restored data directory. Such
+        # a node derives its incarnation (the number that distinguishes each start of a node) from that clock.
         self.waited_ms = 0
 
     @property
@@ -202,7 +202,11 @@ class Process:
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
 
     def tidy(self, order: str) -> None:
-        """Run ``flush`` or ``compact`` on the engine between two steps, or kill the worker (``kill_worker``)."""
+        """Run a maintenance action.
+
+        If ``order`` is "flush" or "compact", call that engine method between two steps. If it is "kill_worker", kill
+        the background worker.
+        """
         if self._life is None or self.node.stopping:
             return
         if order == "kill_worker":
@@ -216,7 +220,7 @@ class Process:
         return self._life is not None and self.engine.read_only
 
     def set_sync_seconds(self, seconds: tuple[float, float]) -> None:
-        """Set the range of an fsync's duration. An fsync in flight ends within that range at the latest."""
+        """Set the shortest and longest duration of an fsync. The new upper limit also applies to an fsync in flight."""
         self.sync_seconds = seconds
         if self._life is not None:
             for act in self._disk_waits:
@@ -247,9 +251,7 @@ class Process:
             self._process_input()
 
     def take_fence(self, reason: str) -> None:
-        """Report that a peer has fenced this process: the peer does not accept it as the member that it claims
-        to be.
-        """
+        """Report that a peer has fenced this process, which means that the peer rejects its identity."""
         self.arrivals.fences.append(reason)
         self._process_input()
 
@@ -326,7 +328,7 @@ class Process:
             self._fail(error)
 
     def _after_sync(self, act: Callable[[], None]) -> None:
-        """Run ``act`` after the duration of one fsync, or crash at that time if :meth:`fall_in_commit` was called."""
+        """Run ``act`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
         act = partial(self._crash_in_commit or act)
         self._disk_waits.append(act)
         self._schedule_sync_end(act)
@@ -460,7 +462,8 @@ class Process:
 
     def _run_until_crash(self) -> None:
         """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
-        # The worker's results may have triggered a commit. If the crash interrupted the worker, nothing else may run.
+        # The worker goes first, because its results may trigger a commit. If the crash interrupts the worker, the
+        # commit must not run.
         is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
         if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not is_over:
             self.disk.break_off(steps, self.engine.commit)

@@ -10,10 +10,10 @@ class VirtualSyncer:
     """A simulated :class:`~kvbus.ports.background_sync.Syncer`.
 
     ``schedule`` runs a callback after the duration of one fsync, and ``on_end`` wakes the node. An fsync takes effect
-    only when the engine collects its result, so a power failure can lose the data until the last possible moment.
+    only when the engine calls :meth:`wait`. A power failure can therefore lose the data until the last possible moment.
 
     Attributes:
-        blocking_waits: How often the engine waited for an fsync that had not ended. This blocks a real node.
+        blocking_waits: How often the engine waited for an unfinished fsync. Each such wait would block a real node.
     """
 
     def __init__(self, schedule: Callable[[Callable[[], None]], None], on_end: Callable[[], None]) -> None:

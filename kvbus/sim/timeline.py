@@ -1,4 +1,7 @@
-"""The discrete-event scheduler. Events run in virtual-time order, and simultaneous events in scheduling order."""
+"""The discrete-event scheduler.
+
+Events run in order of virtual time. Events with the same time run in the order in which they were scheduled.
+"""
 
 from __future__ import annotations
 

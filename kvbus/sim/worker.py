@@ -38,7 +38,7 @@ class InlineWorker:
 
     @property
     def give_way(self) -> Callable[[], object]:
-        """Do nothing. A real job calls this to yield the CPU, but nothing runs concurrently with a simulated job."""
+        """A callable that does nothing. A real job calls it to yield the CPU, which a simulated job need not do."""
         return keep_on
 
     def submit(
@@ -79,5 +79,5 @@ class InlineWorker:
             outcome = job(argument) if life is self._life else WorkerDied("the worker died in the middle of a job")
         except Exception as error:
             outcome = error
-        # A real worker is a separate process, so its results are copies and must be copyable.
+        # Copy the outcome, because a real worker is a separate process and can return only copies.
         self._deliver(partial(done, deepcopy(outcome)))

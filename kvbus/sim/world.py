@@ -56,7 +56,7 @@ class World:
         replicas: The replication factor. It is ignored if ``sites`` is given.
         partitions: The number of partitions in the ring.
         raft_groups: The number of Raft groups. By default, two partitions share a group.
-        copysets: Whether replicas are placed in few replica sets.
+        copysets: Whether partitions are placed on disjoint sets of nodes, which gives fewer distinct replica sets.
         keyspaces: The keyspaces by name. By default, there is only "default".
         limits: The limits of the nodes. None selects the defaults.
         storage: The settings of the storage engine.
@@ -65,7 +65,7 @@ class World:
         repair_cpu_share: The largest share of a core that a node's background work may use.
         gossip_seconds: The gossip interval.
         tombstone_grace_seconds: The minimum time for which tombstones are kept.
-        grows: Whether ``replicas`` may exceed ``nodes``, for a cluster that will grow. Otherwise it is capped.
+        grows: True if the cluster will grow, so ``replicas`` may exceed ``nodes``. If False, it is capped at ``nodes``.
         sites: The layout of the nodes in data centres.
         site_delay: The additional one-way latency between data centres, in seconds.
         find_mode: Returns the plug-in for the name of a mode.
@@ -174,7 +174,7 @@ class World:
         """Start a node on an empty disk once the cluster has admitted it.
 
         Args:
-            name: The name of the node. It may replace a current or former member.
+            name: The name of the node. Reusing the name of a current or former member replaces that member.
             then: Called after the node has started.
             via: The member that receives the first attempt. By default it is chosen at random.
             refused: Called if the cluster rejects the node.
@@ -378,8 +378,8 @@ class World:
         Args:
             *nodes: The nodes to connect to. By default, the client connects to all nodes.
             routing: How the client chooses the node for a request.
-            beside: The node whose side of network partitions the client is on. If it is None, network partitions do
-                not affect the client.
+            beside: During a network partition, the client is on the same side as this node. If it is None, network
+                partitions do not affect the client.
 
         Returns:
             The client's transport, which accepts operations without waiting for their replies.
@@ -397,7 +397,7 @@ class World:
         """Open a raw protocol client that never retries.
 
         Args:
-            name: The node to connect to. The client is on that node's side of a network partition.
+            name: The node to connect to. A network partition never separates the client from that node.
 
         Returns:
             The client.
@@ -413,7 +413,7 @@ class World:
         """Open a blocking client.
 
         Args:
-            name: The only node that the client connects to. The client is on that node's side of a network partition.
+            name: The only node that the client connects to. A network partition never separates the two.
                 None connects to all nodes.
             keyspace: The default keyspace of the client.
             deadline_ms: The default timeout of a request, in milliseconds.

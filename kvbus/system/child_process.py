@@ -1,4 +1,4 @@
-"""Set-up for child processes, in the parent before it starts them and in the child when it starts."""
+"""Set-up for child processes. One function runs in the parent beforehand, and the other runs in each child."""
 
 from __future__ import annotations
 

@@ -13,7 +13,8 @@ from socket import SOCK_STREAM, getaddrinfo
 from threading import Thread
 
 _LOOK_UP_SECONDS = 3.0
-# Lookups may overlap. An unanswered lookup takes up to a minute, whereas a new lookup may succeed immediately.
+# The maximum number of concurrent lookups of one host. Lookups may overlap because an unanswered lookup takes up to a
+# minute, whereas a new lookup may succeed immediately.
 _MAX_OPEN_LOOKUPS = 20
 
 Resolve = Callable[[str], Sequence[str]]
@@ -52,7 +53,7 @@ class Resolver:
             if self._may_wait:
                 self._run(host, now)
             else:
-                # The next lookup tries again.
+                # Skip this lookup. A later call tries again to start a thread.
                 self._open[host] -= 1
 
     def may_have_changed(self, host: str) -> None:

@@ -57,8 +57,8 @@ def _encoding(head: bytes) -> str:
         return "utf-32"
     if head.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
-    # The text starts with a letter, a quote or a bracket. UTF-16 encodes each of these characters as one zero byte and
-    # one non-zero byte.
+    # Detect UTF-16 without a byte order mark. The supported files start with a letter, a quote or a bracket. UTF-16
+    # encodes each of these characters as one zero byte and one non-zero byte.
     if len(head) > 1 and 0 in head[:2] and any(head[:2]):
         return "utf-16-le" if head[0] else "utf-16-be"
     return "utf-8"

@@ -148,7 +148,7 @@ class Memtable:
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
         """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
-        # Keep an existing index up to date, because rebuilding it would sort all keys again.
+        # Keep an existing scan index up to date, because rebuilding the index would sort all keys again.
         if self._sorted:
             self.index_new_keys()
         previous = {key: self._records.pop(key) for key in dict.fromkeys(keys) if key in self._records}
@@ -184,7 +184,8 @@ class Memtable:
             if old is not None:
                 self._records[key] = old
                 self._data_bytes += len(key) + len(old)
-        # The dict's keys or their order changed, so the index can no longer identify the new keys by position.
+        # Discard the scan index. It finds new keys by their position in the dict, and the rollback has changed the
+        # dict's keys or their order.
         if self._sorted:
             self._sorted = SortedKeys()
 
@@ -259,6 +260,6 @@ class Memtable:
         return REMOVED in self.range(first, last + b"\0")[1]
 
     def index_new_keys(self) -> None:
-        """Add new keys to the scan index. Frequent calls save the next scan from indexing a large backlog."""
+        """Add new keys to the scan index. Call this often, so that the next scan has few keys left to index."""
         if new := len(self._records) - len(self._sorted):
             self._sorted.add(islice(reversed(self._records), new), new)

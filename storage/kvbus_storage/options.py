@@ -16,7 +16,7 @@ _LEAST_WAITING_BYTES = 64 * _MIB
 _MANY_REMOVALS, _REMOVALS_AGE_S = 1000, 60.0
 """A memtable with at least ``_MANY_REMOVALS`` tombstones is flushed within ``_REMOVALS_AGE_S`` seconds.
 
-Until the flush, the deleted data still uses disk space.
+It is flushed early because the deleted data keeps using disk space until the flush.
 """
 _POLICIES = ("batch", "interval", "none")
 _COMPRESSIONS = ("lz4", "zstd", "none")
@@ -69,8 +69,8 @@ class EngineOptions:
     segment_batches: int = 400_000
     """The number of batches at which a log segment is full (LSM engine only).
 
-    The minimum is 1. The default is 400,000, which takes about 2 s to replay. A larger value means fewer flushes when a
-    few keys are overwritten repeatedly in single-key batches.
+    The minimum is 1 and the default is 400,000. Replaying that many batches takes about 2 s. A larger value means fewer
+    flushes when a few keys are overwritten repeatedly in single-key batches.
     """
 
     segment_age_s: float = 3600.0
@@ -186,8 +186,8 @@ class EngineOptions:
     def waiting_bytes(self) -> int:
         """The memory that frozen memtables may use before writes are rejected.
 
-        This limit has a fixed minimum. Memtables pile up while the worker process starts, and a smaller memory budget
-        does not make the worker start faster.
+        This limit is at least 64 MiB, even with a small memory budget. Memtables pile up while the worker process
+        starts, and that start takes the same time whatever the budget is.
         """
         return max(self.memory_bytes, _LEAST_WAITING_BYTES)
 

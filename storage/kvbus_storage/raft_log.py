@@ -2,10 +2,11 @@
 
 During replay, a RAFT_ENTRY record replaces the group's entries from the record's first index onwards.
 
-Before a segment is deleted, each group with records in that segment is written to the commit log again. The new records
-contain the group's state, all unapplied entries, and the newest applied entries up to a size limit. All unapplied
-entries must be included, because the replay of the new record discards any later entries. Older applied entries need no
-copy on disk, because their writes are already in the stored data. They remain in memory for lagging replicas.
+Before a segment (a file of the commit log) is deleted, each group with records in that segment is written to the commit
+log again. The new records contain the group's state, all unapplied entries, and the newest applied entries up to a size
+limit. No unapplied entry may be omitted, because replaying the new RAFT_ENTRY record discards any entries after those
+that it contains. Older applied entries need no copy on disk, because their writes are already in the stored data. These
+entries remain in memory, so that they can be sent to lagging replicas.
 
 Source: FORMATS.md, "Log record"; the interface, :mod:`kvbus.ports.raft_log`.
 """
@@ -88,7 +89,8 @@ class RecoveredRaft:
             group = self._touch(found.group, segment)
             kept = found.first - group.offset - 1
             if not 0 <= kept <= len(group.entries):
-                # The preceding entries were in a deleted segment. The group is logged again later in the log.
+                # The preceding entries were in a deleted segment. That is harmless, because the group was written to
+                # the commit log again and the replay will reach that copy later.
                 group.offset, group.offset_term, kept = found.first - 1, 0, 0
             group.terms[kept:] = found.terms
             group.entries[kept:] = found.entries
@@ -123,8 +125,8 @@ class RecoveredRaft:
         """Set ``lost_votes`` if the replay proves that durable records are missing from the end of the commit log.
 
         The flag means that this node may have lost Raft entries or the record of votes that it cast. A flush writes
-        each group's Raft log again before it removes old segments. If those new records are lost, a group's Raft log
-        either lacks its beginning or ends before the entries that the tables already contain.
+        each group's Raft log again before it removes old segments. If those new records are lost, the loss shows in one
+        of two ways. Either a group's Raft log lacks its beginning, or its last index is below the applied index.
         """
         for number, group in self.groups.items():
             lacks_beginning = bool(group.offset and not group.offset_term)
@@ -293,8 +295,8 @@ class SegmentRaftLog:
         }
         for number, group in lagging.items():
             unlogged = _carry_over_start(group, _CARRIED_BYTES // len(lagging))
-            # Skip the read-only check. On a full disk, only the flush that needs these copies can free space for
-            # writes.
+            # Queue the copies even if the engine is read-only. On a full disk, only a flush can free space, and the
+            # flush needs these copies.
             undo = partial(_set_logged, group, group.oldest, group.unlogged)
             _set_logged(group, self._journal.segment, unlogged)
             for kind, payload in _records(number, group):
@@ -326,7 +328,7 @@ def _set_logged(group: Group, oldest: int | None, unlogged: int) -> None:
 
 
 def _carry_over_start(group: Group, most_bytes: int) -> int:
-    """Return the lowest index that is followed by at most ``most_bytes`` of applied entries."""
+    """Return the index after which entries are copied, so that the applied entries among them fit in ``most_bytes``."""
     index, lowest = min(group.applied, group.last), max(group.unlogged, group.offset)
     while index > lowest:
         most_bytes -= len(group.entries[index - group.offset - 1]) + _ENTRY_BYTES
@@ -350,8 +352,9 @@ def _trim(group: Group, index: int, term: int) -> None:
 def _records(number: int, group: Group) -> Iterator[tuple[Kind, bytes]]:
     """Yield log records that reproduce a group, except for its applied index and its memory-only entries.
 
-    A RAFT_ENTRY record is yielded even if there are no entries. A replay that starts in the middle of the commit log
-    may have read entries that the group later discarded. The empty record removes those entries.
+    A RAFT_ENTRY record is yielded even if there are no entries. The empty record is needed because a replay that starts
+    in the middle of the commit log may read entries that the group later discarded. Replaying the empty record removes
+    those entries.
     """
     yield Kind.RAFT_STATE, _encode_state(number, group)
     gone = max(0, group.unlogged - group.offset)

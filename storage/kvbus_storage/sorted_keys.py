@@ -8,11 +8,14 @@ from collections.abc import Iterable, Iterator
 from itertools import filterfalse, groupby
 
 _PREFIX_BYTES = 6
-"""The length of the prefix by which keys are grouped. It identifies the keyspace and partition that a scan reads."""
+"""The length of the prefix by which keys are grouped. The prefix identifies a key's keyspace and partition."""
 _FOLD_RATIO = 8
 _FIRST_CHUNK_KEYS, _MAX_CHUNK_KEYS = 16, 1024
 _SPARSE_RATIO = 64
-"""Keys are inserted or removed one by one if the list has this many other keys for each of them."""
+"""Keys are inserted or removed one by one if the list is over this many times longer than the batch of keys.
+
+Otherwise the list is updated in one pass.
+"""
 
 
 class _Run:
@@ -67,7 +70,8 @@ class SortedKeys:
     __slots__ = ("_new", "_runs", "_size")
 
     def __init__(self) -> None:
-        # Keys grouped by prefix. _new has the keys that no scan has sorted yet, and _runs has the others.
+        # Both dicts group keys by prefix. ``_new`` has the keys that no scan has sorted yet, and ``_runs`` has the
+        # rest.
         self._new: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._runs: dict[bytes, _Run] = {}
         self._size = 0
@@ -145,7 +149,7 @@ def _edge(keys: list[bytes], start: bytes, end: bytes, count: int, reverse: bool
 
 
 def _remove(keys: list[bytes], removed: list[bytes]) -> None:
-    """Remove from ``keys`` those of the sorted list ``removed`` that it contains."""
+    """Remove from ``keys`` every key that is also in ``removed``. Both lists are sorted."""
     low, high = bisect_left(keys, removed[0]), bisect_right(keys, removed[-1])
     if high - low <= len(removed) * _SPARSE_RATIO:
         keys[low:high] = filterfalse(set(removed).__contains__, keys[low:high])

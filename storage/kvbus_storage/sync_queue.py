@@ -10,10 +10,10 @@ from kvbus_storage.engine_state import EngineState
 
 
 class SyncQueue:
-    """A queue of fsyncs. ``syncer`` is None while the engine performs its fsyncs itself.
+    """A queue of background fsyncs. ``syncer`` runs them, and is None if the engine fsyncs in its own thread.
 
-    Invariant: a file is not written, truncated, synced or closed while its fsync is in the queue. The kernel reports a
-    failed fsync to only one call, so a second call could succeed although data was lost.
+    Invariant: a file is not written, truncated, synced or closed while its fsync is in the queue. The reason is that
+    the kernel reports a failed fsync to only one call, so a second call could succeed although data was lost.
     """
 
     __slots__ = ("_queue", "_state", "syncer")
@@ -30,7 +30,7 @@ class SyncQueue:
         return bool(self._queue)
 
     def submit(self, sync: Callable[[], None], done: Callable[[], None]) -> None:
-        """Queue ``sync``. ``done`` runs in the engine's thread after it has succeeded, and must not block."""
+        """Queue ``sync``. After ``sync`` has succeeded, ``done`` runs in the engine's thread and must not block."""
         assert self.syncer is not None, "the engine has a syncer"
         self._queue.append((sync, done))
         if len(self._queue) == 1:

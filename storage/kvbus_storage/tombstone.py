@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 REMOVED: Final = bytes(bytearray(b"\0kvbus removed\0"))
-"""The tombstone is compared by identity, so a record with the same bytes is still an ordinary record.
+"""The tombstone. It is compared by identity, so a record with the same bytes is still an ordinary record.
 
-It is created at run time, so that it cannot be the same object as any literal.
+The object is created at run time, so that Python cannot share it with an equal bytes literal.
 """

@@ -12,7 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 _RARE = 100
-"""An interrupt that is this many times rarer than the disk's busiest one signals configuration changes, not I/O."""
+"""Interrupts that fire this many times less often than the disk's busiest interrupt are ignored.
+
+Such an interrupt signals configuration changes rather than completed I/O.
+"""
 
 
 def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:

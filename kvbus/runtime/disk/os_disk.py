@@ -72,9 +72,9 @@ class OsFolder:
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
         """Overwrite the file with zeros and rename it to ``target``. See :meth:`kvbus.ports.disk.Disk.blank`."""
-        # Move the file to a dedicated name before zeroing it. Otherwise a retry after an interruption could zero a file
-        # that is in use by then. Unlink the dedicated name first, because a rename between two hard links to the same
-        # file would keep both names.
+        # Rename the file to ``BLANK_NAME`` before zeroing it. Otherwise a retry after an interruption could zero a file
+        # that is in use by then. Remove any leftover ``BLANK_NAME`` first, because a rename between two hard links to
+        # the same file would keep both names.
         blank = self._path(target).with_name(BLANK_NAME)
         blank.unlink(missing_ok=True)
         self._path(path).replace(blank)
@@ -233,7 +233,7 @@ class OsAppendFile:
         self._offset = 0
         # Writeback has been started for all bytes before this offset.
         self._begun = 0
-        # The end of the zeros that are preallocated ahead of the tail.
+        # The offset at which the preallocated zeros end. The zeros follow the appended data.
         self._filled = filled
         self._fill = bytes(fill_step_bytes)
 
@@ -274,7 +274,7 @@ class OsAppendFile:
             os.close(self._descriptor)
 
     def _fill_ahead(self, end: int) -> None:
-        """Preallocate the next block of zeros, starting after the pending write that stops at ``end``."""
+        """Preallocate the next block of zeros. ``end`` is the offset at which the upcoming write will end."""
         start = max(self._filled, end)
         try:
             _write_all(self._descriptor, self._fill, start)

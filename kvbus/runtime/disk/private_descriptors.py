@@ -1,8 +1,8 @@
 """A thread with a private file descriptor table, which can open files when the process has no descriptors left.
 
-The threads of a process share one descriptor table and its limit. Once client connections have filled the table, no
-open is certain to succeed, because ZeroMQ accepts the next client as soon as a slot is free. On Linux, a thread can
-unshare the table.
+The threads of a process share one descriptor table and its limit. Once client connections have filled the table,
+opening a file can fail at any time. Closing another file first does not help, because ZeroMQ accepts the next client as
+soon as a slot is free. On Linux, a thread can switch to a table of its own.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ class PrivateDescriptorThread:
         self._thread = ThreadPoolExecutor(1, "separate-files", initializer=_unshare_descriptor_table)
 
     def run(self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
-        """Call ``work`` in the thread and return or raise its outcome. Descriptors are valid only in that thread."""
+        """Call ``work`` in the thread, and return its result or raise its exception.
+
+        Descriptors that ``work`` opens are valid only in that thread.
+        """
         return self._thread.submit(work, *arguments).result()
 
 

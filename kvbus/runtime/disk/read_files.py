@@ -81,7 +81,7 @@ class ReadFiles:
             return self._evict_and_read(path, offset, size, error)
 
     def _evict_and_read(self, path: Path, offset: int, size: int, reason: OSError) -> bytes:
-        """Evict other files to free a descriptor for this read. This can still fail."""
+        """Close cached files to free a descriptor, then read. Raise ``reason`` if no descriptor becomes available."""
         for _ in range(_TRIES):
             self._close_oldest()
             handle = self.acquire(path)

@@ -5,8 +5,8 @@ these two values, whereas a change of owner or mode preserves both. Each kind of
 
 - In an ordinary copy, the stamp file has different values.
 - A backup that is restored over the directory's own files brings back a ``node.json`` that records an older stamp.
-- A copy made with hard links shares the stamp file with the original. The node therefore touches the old stamp file
-  before removing it.
+- A copy made with hard links shares the stamp file with the original. The node therefore updates the old stamp
+  file's modification time before removing the file. That time is part of the stamp, so the copy's stamp changes.
 
 If the file system does not report birth times, the ctime is used instead. On such a file system, a ``chown`` of the
 directory looks like a copy.

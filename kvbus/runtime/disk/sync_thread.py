@@ -10,13 +10,16 @@ from threading import Thread
 from time import monotonic
 
 _FAST_SECONDS = 0.002
-"""The longest time for which the event loop waits for an fsync, and only if the previous fsync was this fast."""
+"""The longest time for which the event loop blocks on an fsync.
+
+The loop blocks only if the previous fsync took less than this time.
+"""
 
 
 class SyncThread:
     """A :class:`~kvbus.ports.background_sync.Syncer`. The thread starts with the first fsync.
 
-    ``descriptor`` becomes readable when an fsync ends, unless :meth:`wait_briefly` reports that end.
+    ``descriptor`` becomes readable when an fsync finishes, unless :meth:`wait_briefly` is waiting for that fsync.
     """
 
     def __init__(self) -> None:
@@ -62,7 +65,8 @@ class SyncThread:
         self._is_worth_waiting, self._is_awaited = False, True
         with suppress(Empty):
             self._ends.put(self._ends.get(timeout=_FAST_SECONDS))
-        # The thread reads this flag after it has added to ``_ends``. It either signals, or the check below succeeds.
+        # No completion can be missed, because the thread reads this flag after it has added to ``_ends``. Either the
+        # thread sees False and writes to the pipe, or ``has_ended`` is already true below.
         self._is_awaited = False
         return self.has_ended
 
@@ -89,6 +93,6 @@ class SyncThread:
             self._last_seconds = monotonic() - begun
             self._ends.put(None)
             if not self._is_awaited:
-                # A full pipe is already readable.
+                # A write to a full pipe may be skipped, because that pipe is already readable.
                 with suppress(BlockingIOError):
                     os.write(self._signal, b"\0")

@@ -10,7 +10,10 @@ from errno import EAGAIN, EINTR, EINVAL, ENOMEM, ENOSYS, EOPNOTSUPP, EPERM, ESPI
 _WRITE = 2
 """``SYNC_FILE_RANGE_WRITE``: start writeback and do not wait."""
 _HARMLESS = (EAGAIN, EINTR, EINVAL, ENOMEM, ENOSYS, EOPNOTSUPP, EPERM, ESPIPE)
-"""Errors that mean that the call is temporarily unavailable or unsupported. The later fsync does all the work."""
+"""Errors that can be ignored, because they mean that the call is unsupported or temporarily unavailable.
+
+The later fsync then writes all of the data.
+"""
 
 
 def _load_sync_file_range() -> Callable[[int, int, int], None]:
@@ -30,9 +33,9 @@ def _load_sync_file_range() -> Callable[[int, int, int], None]:
 start_writeback = _load_sync_file_range()
 """Start writeback of ``size`` bytes at ``offset`` in the file with the given descriptor.
 
-The bytes are durable only after an fsync, but that fsync has less to wait for.
+The bytes are durable only after an fsync, but the early writeback makes that fsync faster.
 
 Raises:
-    OSError: The bytes may be lost, and a later fsync may not report it. ext4 drops data for which it cannot allocate
-        space.
+    OSError: The bytes may be lost, and a later fsync may not report the loss. For example, ext4 drops data for which it
+        cannot allocate space.
 """

@@ -23,7 +23,7 @@ from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, KeyPair, client
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _KEY_CHARACTERS = 40
-"""A ZAP user id is a public key in Z85, followed by the serial number of the handshake."""
+"""The length of the public key (in Z85) that begins a ZAP user id. The handshake's serial number follows the key."""
 # A connection that closes before its handshake does not count as rejected, because health checks do that.
 HANDSHAKE_FAILED = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 _REASONS = {
@@ -34,7 +34,7 @@ _OTHER = "protocol"
 _UNKNOWN = "unknown key"
 _MAX_LOGS_PER_SECOND = 10
 _RELOAD_SECONDS = 0.95
-"""Slightly less than the one-second poll interval of an idle node."""
+"""The minimum time between checks for changed key files. It is just below the poll interval of an idle node."""
 _NODE_GRANT = Grant("a node", "admin")
 _WITHDRAWN = RevokedGrant()
 
@@ -53,7 +53,7 @@ class Keys:
 
     def __init__(self, folder: Path) -> None:
         self.pairs = cluster_keys(folder)
-        # Sockets keep the key that they were bound with, so the node's own key is fixed.
+        # A bound socket cannot change its key, so this node uses the same key until it restarts.
         self._own = self.pairs[0]
 
     def update(self, pairs: tuple[KeyPair, ...]) -> None:
@@ -94,7 +94,7 @@ class Authenticator:
         self._looked_at = 0.0
         self._to_log = _MAX_LOGS_PER_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
-        """Maps each pair of a listening port's name and a reason to the number of rejected connections."""
+        """Maps (name of a listening port, reason for the rejection) to the number of rejected connections."""
         self._handler = context.socket(zmq.ROUTER)
         self._handler.setsockopt(zmq.LINGER, 0)
         self._handler.bind(_ZAP_ENDPOINT)
@@ -102,8 +102,9 @@ class Authenticator:
     def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
         """Require authentication on ``socket``.
 
-        The port named "client" accepts both clients and nodes. The other ports accept only nodes. The client socket is
-        monitored elsewhere, and the code that reads that monitor calls :meth:`handshake_failed`.
+        The port named "client" accepts both clients and nodes. The other ports accept only nodes. This class does not
+        monitor the client socket. ``ClientConnections`` does, and reports failed handshakes to
+        :meth:`handshake_failed`.
         """
         self.keys.guard(socket, port)
         # Initialise the counters to zero, because Prometheus cannot compute a rate from the first sample of a series.
@@ -143,7 +144,7 @@ class Authenticator:
             socket.close(0)
 
     def _grant(self, key: bytes) -> Grant | None:
-        # Nodes that are not yet members send their join request to the client port.
+        # Accept node keys on the client port too, because a joining node sends its join request to that port.
         return self._grants.get(key) or (_NODE_GRANT if self._is_node(key) else None)
 
     def _is_node(self, key: bytes) -> bool:

@@ -1,8 +1,9 @@
 """Back-pressure on clients that send requests faster than the node can process them (Linux only).
 
 ZeroMQ accepts all incoming data and can neither pause nor close a single connection (see sockets.py). The kernel can
-pause one with a socket filter. The filter drops the client's data packets, which TCP retransmits later, so the client
-loses nothing. It lets pure ACKs through, so replies continue to flow. On other systems, clients are not throttled.
+pause a connection with a socket filter. The filter drops the client's data packets, which TCP retransmits later, so the
+client loses nothing. The filter lets pure ACKs through, so replies continue to flow. On other operating systems,
+clients are not throttled.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ _LONGEST_SECONDS = 2.0
 _POLL_SECONDS = 0.02
 _SENDING_MS = 40
 _MAX_CLIENTS = 32
-# Python has no names for these. Sources: asm-generic/socket.h, and struct tcp_info in linux/tcp.h.
+# Python's socket module does not define these constants. Sources: asm-generic/socket.h, and struct tcp_info in
+# linux/tcp.h.
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
 _TCP_INFO, _LAST_DATA_RECV_AT = 11, 52
 # A classic BPF program. Each instruction has an opcode, two jump offsets and a value. A packet begins with its TCP

@@ -81,8 +81,8 @@ class ClientConnections:
     def report_disconnects(self, tick: Tick) -> None:
         """Report closed connections in ``tick``, the input of the node's next step.
 
-        This covers the connections that have just closed. A connection that closed earlier is reported again if
-        ``tick.node_requests`` contains one of its requests.
+        The report lists the connections that have closed since the last call. A connection that closed earlier is
+        listed again if ``tick.node_requests`` contains one of its requests.
         """
         for request in tick.node_requests:
             origin = request.call.origin
@@ -158,7 +158,10 @@ class ClientConnections:
 
 
 def _source_descriptor(frame: zmq.Frame) -> int | None:
-    """Return the descriptor that a frame arrived on, or None if the connection was reset before libzmq noted it."""
+    """Return the descriptor that a frame arrived on.
+
+    Return None if the connection was reset before libzmq recorded its descriptor.
+    """
     try:
         return int(frame.get(zmq.SRCFD))
     except zmq.ZMQError:

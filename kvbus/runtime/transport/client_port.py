@@ -26,19 +26,20 @@ from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
 from kvbus.wire.request_fields import leading_id
 
 _MESSAGES_A_TICK = 512
-# The writes of one tick go to each peer as one frame, and a frame over 32 MiB would close the link. Small ticks let
-# this node, its peers and the client work in parallel, but much smaller ticks would cause too many fsyncs.
+# The limits of one tick. A tick's writes go to each peer as one frame, and a frame over 32 MiB would close the link.
+# Small ticks let this node, its peers and the client work in parallel. Much smaller ticks than these would cause too
+# many fsyncs.
 _OPERATIONS_A_TICK = 256
 _BYTES_A_TICK = 8 << 20
-# Requests that do not fit into a tick are moved from ZeroMQ's receive queue, which is unbounded (see sockets.py), to a
-# bounded queue. These are the lower and upper limits of the time budget for moving them after one tick.
+# ZeroMQ's receive queue is unbounded (see sockets.py), so requests that do not fit into a tick are moved to a bounded
+# queue. After each tick, moving them gets a time budget between these two values.
 _HOLDING_SECONDS, _LONGEST_HOLDING_SECONDS = 0.004, 0.25
-# The number of requests that are queued between two clock reads. The request after them is a sample, whose client is
-# throttled if it sends too fast. Every 37th request is therefore sampled. ZeroMQ serves clients round-robin, and a
-# prime interval avoids sampling the same client every time.
+# The number of requests that are queued between two clock reads. The next request is then taken as a sample, and its
+# client is throttled if that client sends too fast. Every 37th request is therefore a sample. The interval is prime
+# because ZeroMQ serves clients round-robin, and the samples must not all come from the same client.
 _REQUESTS_PER_CLOCK_READ = 36
-# This pattern recognises a read without decoding it, because most requests have the operation directly after the id. A
-# read that the pattern misses is detected when its reply is ready.
+# This pattern recognises a read request without decoding it. It searches only the first bytes, because most requests
+# have the operation directly after the id. A read that the pattern misses is recognised later, when its reply is ready.
 _READ = re.compile(rb"\x62op(?:\x63get|\x64mget|\x64scan)")
 _OP_WITHIN_BYTES = 64
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
@@ -59,9 +60,9 @@ _QUEUE_FULL = Refusal(_overloaded("too many requests are queued on this node; re
 class ClientPort:
     """The ROUTER socket for clients. A reply uses the request's framing, with or without REQ's empty delimiter.
 
-    If a client does not read its replies, its read requests are rejected. When there is no room for the rejections
-    either, those requests are dropped. The connection stays open, because ZeroMQ cannot close a single connection and
-    the client would only reconnect.
+    If a client does not receive its replies, its further get, mget and scan requests are rejected. If its send queue
+    has no room for the rejections either, those requests are dropped. The connection stays open, because ZeroMQ cannot
+    close a single connection and the client would only reconnect.
     """
 
     def __init__(
@@ -119,7 +120,8 @@ class ClientPort:
                     size += len(body)
                 if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
                     break
-                # Usually there is only one message, and an exception costs three times as much as this check.
+                # Check whether a second message is pending. Usually there is none, and catching ``zmq.Again`` would
+                # cost three times as much as this check.
                 if number == 0 and not int(more(zmq.EVENTS)) & _READABLE:
                     return True
         except zmq.Again:
@@ -132,8 +134,8 @@ class ClientPort:
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
         self._holding_at = begun = monotonic()
-        # The queueing may take three quarters of the node's time. Otherwise a flood of requests could outpace a node
-        # whose ticks take long.
+        # Allow three times as long as the node has worked since it last queued requests. With a fixed budget, a flood
+        # of requests could outpace a node whose ticks are slow.
         ends = begun + min(max(_HOLDING_SECONDS, 3 * (begun - self._held_at)), _LONGEST_HOLDING_SECONDS)
         try:
             while self._holding_at < ends:
@@ -164,10 +166,11 @@ class ClientPort:
             self._receive_multipart(origin, frame.bytes, self._hold)
         else:
             self._hold(origin, frame.bytes)
-        # If a client's oldest queued request has already waited longer than a pause lasts, a pause costs that client no
-        # time.
+        # Throttle the client if its request was not queued, or if its oldest queued request has waited longer than a
+        # pause lasts. In the second case, the pause does not delay the client any further.
         too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
-        # The descriptor of a closed connection may belong to another client by now.
+        # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
+        # now.
         if too_many and client in self._routes and self._unread.is_connected(client):
             self._back_pressure.throttle(client, frame)
 
@@ -198,7 +201,10 @@ class ClientPort:
         return has_sent
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
-        """Reject a read early if its client is not reading replies. Return whether it was rejected or dropped."""
+        """Reject a read request early if its client has too many unread replies.
+
+        Return True if the request was rejected or dropped.
+        """
         lost_at = self._unread.behind.get(origin.routing_id)
         if lost_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
             return False

@@ -16,7 +16,8 @@ from zmq.utils.monitor import parse_monitor_message
 from kvbus.runtime.transport.sockets import Log, has_message
 from kvbus.system.dns import Resolver
 
-# The time to wait for a connection before dialling the next address, or the same one again. It doubles every round.
+# The time to wait for a connection before the next attempt, which dials the host's next address if it has several. The
+# wait doubles each time that all addresses have been tried.
 _FIRST_PAUSE_SECONDS = 2.0
 _FIRST_PAUSE_OF_MANY_SECONDS = 0.5
 _LONGEST_PAUSE_SECONDS = 4.0
@@ -36,8 +37,9 @@ def no_key(socket: zmq.Socket[bytes], attempt: int) -> None:
 class Dialer:
     """Connects ``socket`` to ``address`` (``tcp://host:port``) and retries while the socket has no connection.
 
-    The socket must have no other endpoint. libzmq identifies an abandoned endpoint by the memory address of a freed
-    object. Disconnecting that endpoint could therefore close another endpoint whose object has reused the memory.
+    The socket must have no other endpoint. After libzmq abandons an endpoint, it still identifies that endpoint by the
+    memory address of a freed object. A second endpoint could reuse that memory, and disconnecting the abandoned
+    endpoint would then close the second one.
     """
 
     def __init__(
@@ -108,7 +110,7 @@ class Dialer:
             return
         self._names.may_have_changed(self._name)
         if self._connected_to:
-            # libzmq's own next attempt may be two seconds away.
+            # Dial now, because libzmq's own next attempt may be two seconds away.
             self._dial(self._connected_to)
 
     def suspend(self) -> None:

@@ -23,7 +23,11 @@ def _discard(peer: NodeIndex, frames: list[bytes]) -> None:
 
 
 class Stream:
-    """The fault rules of each peer for one kind of traffic, and the callback that delivers delayed frames."""
+    """One kind of traffic, such as outgoing peer frames.
+
+    ``ways`` maps each peer to the fault rules for this traffic. ``deliver`` is called with delayed frames when they are
+    due.
+    """
 
     def __init__(self) -> None:
         self.ways: dict[NodeIndex, FaultyDirection] = {}
@@ -75,7 +79,10 @@ class LinkFaults:
         return {"rules": self.rules()}
 
     def rules(self) -> list[dict[str, object]]:
-        """Return every rule in force, with the number of frames dropped and bytes delayed in its direction."""
+        """Return every rule in force.
+
+        Each also lists the frames dropped and the bytes delayed in its link direction.
+        """
         sides: tuple[tuple[End, Stream], ...] = (("sender", self.outgoing), ("receiver", self.incoming))
         found: list[dict[str, object]] = []
         for end, stream in sides:

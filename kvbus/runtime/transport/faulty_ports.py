@@ -26,7 +26,8 @@ from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 
 _REASON = "the link is down because of an injected network partition; run kvbus heal to restore it"
-# This matches ZeroMQ's reconnect interval. The fault may be cleared on the peer slightly later than on this node.
+# The interval between hellos after a network partition. The hello is repeated because the peer may clear its fault
+# slightly later than this node does. The value matches ZeroMQ's reconnect interval.
 _REHELLO_SECONDS = 0.1
 
 

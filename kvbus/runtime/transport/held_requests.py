@@ -1,8 +1,8 @@
 """A bounded fair queue for client requests. Each client has its own queue, and clients are served round-robin.
 
 All clients share one capacity limit. When the limit is reached, a client with few queued requests may still add more,
-so that one flooding client cannot lock out the others. This exception stops at twice the limit, because every new
-connection counts as a new client.
+so that one flooding client cannot lock out the others. At twice the limit, all requests are rejected. Without that hard
+limit, a client could queue any number of requests by opening new connections.
 """
 
 from __future__ import annotations

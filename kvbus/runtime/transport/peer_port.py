@@ -37,8 +37,8 @@ from kvbus.wire.peer_frames import (
 )
 
 _MESSAGES_A_TICK = 512
-# The most peer data to process in one tick, so that clients are not starved. Messages above this size are processed
-# one per tick.
+# The number of bytes of peer data after which a tick (the input of one step of the node) takes no more, so that clients
+# are not starved. A larger message is therefore the last one in its tick.
 _BYTES_A_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
@@ -90,10 +90,10 @@ class PeerPort:
         self._log = log
         self._on_known = on_known
         self._senders: dict[bytes, NodeIndex] = {}
-        # Maps a peer's name to the reason why the link to that peer was refused. An entry lasts as long as the
-        # connection.
+        # Maps a peer's name to the reason why the link to that peer was refused. The reason is removed when the
+        # connection closes.
         self.refusals: dict[str, str] = {}
-        # The last logged reason for each pair of refusing node and refused node.
+        # Maps (refusing node, refused node) to the reason that was logged last.
         self._logged_refusals: dict[tuple[str, str], str] = {}
         self._refusals_to_log = _MAX_REFUSAL_LOGS_PER_SECOND
         self._refilled_at = 0.0
@@ -101,9 +101,9 @@ class PeerPort:
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
-        # Whether a handshake since the last tick has shown that this node has lost data and must be rebuilt.
+        # True if this node must be rebuilt because it has lost data, according to a handshake since the last tick.
         self.is_filling = False
-        # Whether a peer has reported since the last tick that this node is no longer a member.
+        # True if a peer has reported that this node is no longer a member. The next tick resets the flag.
         self.has_left = False
         self.dropped_messages_total = 0
         self.refusals_total = 0
@@ -191,7 +191,9 @@ class PeerPort:
         return True
 
     def not_reached_by(self) -> list[str]:
-        """Return the peers that this node can reach but that have not connected to it since it started."""
+        """Return the names of the peers that this node can reach, but that have never connected back to this
+        process.
+        """
         came = self._senders.values()
         return [self._names[peer] for peer, link in self.sockets.items() if link.up and peer not in came]
 
@@ -315,7 +317,8 @@ class PeerPort:
     def _on_hello(self, routing_id: bytes, first: bytes) -> None:
         """Answer a hello with a welcome or a refusal.
 
-        On a connection that has no accepted hello yet, every message is answered in this way.
+        This also handles any other message on a connection whose hello has not been accepted. Such a message is
+        refused.
         """
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1
@@ -335,7 +338,7 @@ class PeerPort:
         self._admit(routing_id, self._handshake.member(hello.name), self._handshake.needs_rebuild(hello))
 
     def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
-        """Accept data from this connection, and stop accepting it from the member's older connections."""
+        """Accept data from this connection, and ignore further data from older connections of the same member."""
         if len(self._senders) >= _MAX_CONNECTIONS:
             self._senders.clear()
         for old in [known for known, member in self._senders.items() if member == sender]:

@@ -135,8 +135,9 @@ def check_addresses(
 ) -> None:
     """Check that every address can be bound. ``addresses`` maps the names of settings to addresses.
 
-    ``guard`` is a function that gives each probe socket the security settings of the real socket. A peer may connect to
-    a probe socket. If the peer found a different key there, its libzmq would stop reconnecting to that address.
+    The check binds a temporary socket to each address. ``guard`` is a function that gives this socket the security
+    settings of the real socket. That is needed because a peer may connect during the check. If the peer found a
+    different key there, its libzmq would stop reconnecting to that address.
 
     Raises:
         ConfigError: An address cannot be bound. The message names its setting.

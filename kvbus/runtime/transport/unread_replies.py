@@ -7,9 +7,10 @@ from collections import deque
 import zmq
 
 TRACKED_BYTES = 256 << 10
-"""One reply is tracked per this many bytes.
+"""The number of reply bytes from one tracked reply to the next.
 
-ZeroMQ reports when a tracked reply, and therefore every earlier one, has been sent. Each report costs a thread switch.
+ZeroMQ reports when a tracked reply has been sent, which implies that all earlier replies were sent too. Not every reply
+is tracked, because each report costs a thread switch.
 """
 UNREAD_BYTES = 16 << 20
 """A client's read requests are rejected while it has more than this many bytes of unread replies.
@@ -19,7 +20,7 @@ A single reply of any size is always allowed.
 _MAX_CLIENTS = 1024
 _STUCK_SECONDS = 1.0
 _REFUSALS = 1024
-"""The number of rejections after which a stuck client is sent no more of them.
+"""The maximum number of rejections that are sent to a stuck client. Its further requests are dropped silently.
 
 A client is stuck if it has read nothing for ``_STUCK_SECONDS``.
 """
@@ -66,8 +67,9 @@ class UnreadReplies:
     """The reply backlogs of all clients.
 
     Attributes:
-        behind: The clients that must read their replies before they are served again. The value is the time (monotonic
-            seconds) at which a reply to the client was dropped, or 0 if the last reply was queued.
+        behind: Has an entry for each client that must read its replies before it is served again. If the client's
+            latest reply was dropped, the value is the time of the drop (monotonic seconds). If that reply was queued,
+            the value is 0.
     """
 
     def __init__(self) -> None:
@@ -79,14 +81,18 @@ class UnreadReplies:
         backlog = self._backlogs.get(client)
         if backlog is None:
             if len(self._backlogs) >= _MAX_CLIENTS:
-                # ZeroMQ does not report disconnects here, so drop the backlogs that have no tracked reply pending.
+                # Make room by dropping the backlogs that have no tracked reply pending. They would otherwise
+                # accumulate, because this class is not notified of disconnects.
                 known = self._backlogs.items()
                 self._backlogs = {name: each for name, each in known if each.unread_bytes() and each.tracked}
             backlog = self._backlogs[client] = Backlog()
         return backlog
 
     def is_connected(self, client: bytes) -> bool:
-        """Return whether the client was connected at its last reply. Its requests can outlive the connection."""
+        """Return whether the client was still connected when it was last sent a reply.
+
+        A client's requests may remain queued after it has disconnected.
+        """
         return client in self._backlogs
 
     def record_dropped_reply(self, client: bytes, now: float, *, is_gone: bool) -> None:
@@ -98,7 +104,7 @@ class UnreadReplies:
         self.behind[client] = now
 
     def has_caught_up(self, client: bytes) -> bool:
-        """Serve a client again if its backlog is down to half the limit. Return True if the restriction was lifted."""
+        """Resume serving a client if its unread replies are down to half the limit. Return True in that case."""
         if self.of(client).unread_bytes() > UNREAD_BYTES // 2:
             return False
         del self.behind[client]

@@ -96,11 +96,12 @@ class PeerSide:
 class ZmqTransport:
     """All sockets of one node. No method blocks.
 
-    Between a link's ``up`` and its next ``down``, frames arrive in order and at most once. Frames that are in flight
-    when a link goes down may be lost without notice.
+    While a link is up, frames arrive in order and at most once. Frames that are in flight when a link goes down may be
+    lost without notice.
 
     Attributes:
-        has_pending_input: Whether the last :meth:`receive` may have left input behind. No descriptor will signal it.
+        has_pending_input: True if the last :meth:`receive` may have left input unread. The caller must then receive
+            again, because no descriptor will signal that input.
     """
 
     def __init__(
@@ -205,7 +206,8 @@ class ZmqTransport:
         more_requests = self._clients.receive()
         self.has_pending_input = self._peers.receive(tick) or more_requests
         for call in self._intake.drain_into(tick):
-            # This reply is sent after the socket's last poll, so it may consume the next edge-triggered notification.
+            # Ask for another receive. This reply is sent after the socket's last poll, and a send can consume the
+            # edge-triggered notification of new input.
             self.has_pending_input = True
             if isinstance(call.error, Overloaded):
                 self._metrics.shed_total += 1
@@ -252,7 +254,10 @@ class ZmqTransport:
         self.reply(call)
 
     def set_wake_callback(self, alarm: Callable[[float], None]) -> None:
-        """Register a callback that schedules a :meth:`receive` at a monotonic time, when delayed frames are due."""
+        """Register the callback that requests a :meth:`receive` when frames delayed by fault injection are due.
+
+        The callback's argument is the monotonic time at which to receive.
+        """
         if self._faults is not None:
             self._faults.alarm = alarm
 
@@ -266,7 +271,7 @@ class ZmqTransport:
     def is_settled(self) -> bool:
         """Return whether all links are up and no fault is active.
 
-        In that state, every change makes a file descriptor readable.
+        In that state the caller can poll less often, because every change makes a file descriptor readable.
         """
         return (
             (self._faults is None or not self._faults.is_active)
@@ -315,13 +320,16 @@ class ZmqTransport:
         return dict(self._peers.refusals)
 
     def not_reached_by(self) -> list[str]:
-        """Return the peers that this node can reach but that have not connected to it since it started."""
+        """Return the names of the peers that this node can reach, but that have never connected back to this
+        process.
+        """
         return self._peers.not_reached_by()
 
     def close(self) -> None:
         """Close every socket. Queued replies get a short time to be sent, and all other unsent data is dropped.
 
-        The client port stays bound until then, because unbinding it would close the connections that await replies.
+        The client port stays bound during that time, because unbinding it would close the connections that await
+        replies.
         """
         self._peers.close()
         self._gossip.close()

@@ -45,17 +45,19 @@ from kvbus_storage.options import EngineOptions
 from kvbus_storage.sync_queue import SyncQueue
 
 _EARLY_WRITEBACK_BYTES = 64 << 10
-"""The smallest commit for which it pays to start writeback before the fsync."""
+"""The minimum size of a commit whose writeback is started before the fsync. Smaller commits gain nothing."""
 
 
 class CommitLog(EngineState):
     """The commit log of one engine, open for appending after the recovered records.
 
-    ``segment`` is the number of the newest segment. A *spare* is a recycled, zeroed file that is prepared for the next
-    segment. ``makes_spares`` is true if preparing spares would save time.
-
-    ``syncs`` holds the background fsyncs. ``is_rotating`` is true until the segment that one of them starts is durable.
-    ``rollback`` is the first failed append since the field was last cleared.
+    Attributes:
+        segment: The number of the newest segment (log file).
+        makes_spares: True if preparing spares would save time. A *spare* is a recycled, zeroed file that is ready to
+            become the next segment.
+        syncs: The queue of background fsyncs.
+        is_rotating: True while the log switches to a new segment in the background, until that segment is durable.
+        rollback: Describes the first append that failed since this field was last cleared, or is None.
     """
 
     __slots__ = (
@@ -106,7 +108,8 @@ class CommitLog(EngineState):
         # open segment.
         self._first_lsn = tail.last_lsn
         self._carried_bytes = 0
-        # Preallocating with zeros only helps a log that is fsynced at every commit.
+        # Use spares only if the log is fsynced at every commit, because other logs gain nothing from preallocated
+        # zeros.
         self.makes_spares = options.sync == "batch"
         self._has_spare = False
         self._is_closed = False
@@ -160,8 +163,8 @@ class CommitLog(EngineState):
     def begin_commit(self) -> int:
         """Write all queued records, start their fsync in the background, and return the number of bytes written.
 
-        No fsync of the log may be in flight. If no segment is open, this call only starts one, and the records stay
-        queued. On a full disk, the records are rolled back and ``rollback`` is set.
+        Call this only when no fsync of the log is in flight. If no segment is open, this call only starts a new
+        segment, and the records stay queued. On a full disk, the records are rolled back and ``rollback`` is set.
 
         Raises:
             OSError: A write failed. This is fatal.
@@ -319,7 +322,10 @@ class CommitLog(EngineState):
         self._first_lsn = Lsn(self._first_lsn + self.applied_lsn - before_lsn)
 
     def begin_rotation(self) -> tuple[int, int]:
-        """Rotate like :meth:`rotate`, but with all fsyncs in the background. ``is_rotating`` is true until they end."""
+        """Rotate like :meth:`rotate`, but run all fsyncs in the background.
+
+        ``is_rotating`` is true until those fsyncs have finished.
+        """
         closed = self.segment, self._end
         self._carried_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
         self.is_rotating = True
@@ -397,10 +403,10 @@ class CommitLog(EngineState):
     def seal(self, *, needs_mark: bool = False) -> None:
         """Append a SEAL record, which marks the end of a segment, and then fsync and close the open segment.
 
-        Nothing is sealed if no segment is open. The queue must be empty.
+        The queue must be empty. The call does nothing if no segment is open.
 
-        If the disk is full and ``needs_mark`` is false, the SEAL
-        record is omitted, because the next segment's header records where this segment ends.
+        On a full disk, the SEAL record is omitted unless ``needs_mark`` is true. Omitting the record is safe because
+        the next segment's header records where this segment ends.
 
         Raises:
             OSError: A write or an fsync failed. This is fatal, with one exception: ``needs_mark`` is true and the disk
@@ -442,9 +448,9 @@ class CommitLog(EngineState):
 
     @property
     def wanted_spare(self) -> int | None:
-        """The number of the next segment if a spare file should be prepared for it, or None.
+        """The number of the next segment if a spare file should be prepared for that segment, or None.
 
-        A spare saves time because the log would otherwise write the zeros itself.
+        A spare is already filled with zeros, which saves the log from writing them during commits.
         """
         return self.segment + 1 if self.makes_spares and not self._has_spare and not self._full else None
 

@@ -164,9 +164,9 @@ def find_proof_of_sync(tail: bytes, segment: int, offset: int) -> LogRecord | No
 def may_hold_raft_records(tail: bytes, offset: int, last_lsn: int) -> bool:
     """Return whether a discarded log tail may have contained durable Raft entries or hard state (term and vote).
 
-    The tail starts at ``offset`` in its segment and follows ``last_lsn``. Data records are skipped using the lengths in
-    their headers. An unrecognisable header counts as a possible Raft record. A torn write does not count, because
-    neither the torn record nor any later record was ever durable.
+    The tail starts at ``offset`` in its segment, and ``last_lsn`` is the LSN of the last record before the tail. Data
+    records are skipped using the lengths in their headers. An unrecognisable header counts as a possible Raft record. A
+    torn write does not count, because neither the torn record nor any later record was ever durable.
     """
     at, end = 0, len(tail.rstrip(b"\0"))
     while at < end and not _is_torn(tail, at, offset, RECORD_HEAD_BYTES):
@@ -198,7 +198,7 @@ def _is_torn(tail: bytes, at: int, offset: int, size: int) -> bool:
 def _may_be_proof(tail: bytes, at: int, offset: int) -> bool:
     """Return whether the record header at ``at`` claims that the bytes at ``offset`` had been fsynced.
 
-    This cheap test saves recovery from checksumming the full length of every candidate record.
+    With this cheap test, recovery need not compute the checksum of every candidate record.
     """
     head = tail[at + _RECORD_FRONT.size : at + RECORD_HEAD_BYTES]
     if len(head) < _RECORD_HEAD.size:

@@ -23,7 +23,7 @@ APPLIED_HEAD_BYTES = _PLACE.size
 
 
 class Batch(NamedTuple):
-    """The payload of a RECORD, which stores ``records[i]`` under ``keys[i]``."""
+    """The payload of a log record of kind RECORD. ``records[i]`` is the data to store under ``keys[i]``."""
 
     keys: list[bytes]
     records: list[bytes]
@@ -56,9 +56,9 @@ class RaftState(NamedTuple):
 class Applied(NamedTuple):
     """The payload of an APPLIED record: the writes from applying the Raft entries of ``group`` up to index ``last``.
 
-    The batch covers the entries since the previous APPLIED record. Logging the resulting writes has two benefits. A
-    flush can build tables without running the Raft state machine, and recovery never applies an entry that had not been
-    applied before.
+    ``batch`` holds the writes of the entries that were applied since the previous APPLIED record. Logging these writes
+    has two benefits. A flush can build tables without running the Raft state machine, and recovery never applies an
+    entry that had not been applied before.
     """
 
     group: int

@@ -36,7 +36,9 @@ logger = logging.getLogger(__name__)
 _KINDS = frozenset(Kind)
 
 Sink = Callable[[LogRecord, int], object]
-"""A callback that receives each record other than a SEAL, in log order, with its segment number.
+"""A callback that recovery calls with each log record and its segment number, in log order.
+
+SEAL records are skipped.
 
 Raises:
     FormatError: The payload does not match the record type.
@@ -88,7 +90,8 @@ def recover_log(disk: Disk, base: int, sink: Sink) -> LogTail:
 def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
     segments = _list_segments(disk, base)
     headers = [_read_header(disk, segment) for segment in segments]
-    # The base segment had a complete header before it became the base, so it cannot be half-created.
+    # An invalid header in the base segment always means corruption rather than an interrupted creation, because a
+    # segment becomes the base only after its header is complete.
     is_base = len(segments) == 1 and base > 1
     if headers and headers[-1] is None and not is_base and _was_being_created(disk, segments[-1]):
         logger.info("%s is an unused segment with no header and no records; removed", segment_name(segments[-1]))
@@ -140,7 +143,8 @@ def read_base(disk: Disk) -> int:
 def _list_segments(disk: Disk, base: int) -> list[int]:
     numbers = sorted(number for name in disk.list() if (number := segment_number(name)) is not None)
     if numbers and numbers[0] < base:
-        # The process that wrote the log base may have been killed before it fsynced the directory.
+        # Make the new base durable before removing older segments. The process that recorded the base may have been
+        # killed before it fsynced the directory.
         disk.sync_folder()
     for number in [number for number in numbers if number < base]:
         logger.info("%s is a leftover of a rewritten log; removed", segment_name(number))

@@ -34,8 +34,8 @@ def rewrite_log(
 ) -> LogTail:
     """Replace the log that ends at ``tail`` with a shorter log, and return the end of the new log.
 
-    The new log contains the ``live`` data and the further log records in ``others``. If the disk is full, the old log
-    is kept.
+    The new log contains the keys and records in ``live``, followed by the log records in ``others``. If the disk is
+    full, the old log is kept.
 
     Raises:
         OSError: The disk failed.

@@ -63,20 +63,20 @@ def _removed_on_error(disk: Disk, header: SegmentHeader, file: AppendFile) -> Ge
         yield
     except OSError:
         file.close()
-        # A file with a partial header would block the retry after a full disk.
+        # Remove the file, because its partial header would make the next attempt fail even if the disk has space again.
         disk.remove(segment_name(header.segment))
         raise
 
 
 def _next_file(disk: Disk, name: str, has_spare: bool, fill_step_bytes: int) -> tuple[AppendFile, bool]:
-    """Return the file and whether its directory entry is durable."""
+    """Open or create a segment's file. Return the file, and True if its directory entry is already durable."""
     try:
         if has_spare:
             with suppress(FileNotFoundError):
                 return _reuse(disk, name, fill_step_bytes), True
         with suppress(FileExistsError):
             return disk.create(name, fill_step_bytes=fill_step_bytes), False
-        # The spare exists, but the worker has not reported it yet.
+        # The file exists, so it is a spare that the worker has prepared but not reported yet.
         return _reuse(disk, name, fill_step_bytes), False
     except CorruptionError as error:
         logger.warning("replacing an unreadable spare segment file with a new one: %s", error)

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 _MANIFEST_BYTES = 1 << 20
 """The minimum size at which the manifest is replaced by a new one that holds only the current state.
 
-A manifest that starts out large may double in size before it is replaced.
+If twice the manifest's initial size is larger than this value, the manifest is replaced at that larger size instead.
 """
 
 
@@ -108,7 +108,7 @@ class Catalog:
         if edit.base is not None and edit.flushed_lsn is not None:
             self.base, self.flushed_lsn = edit.base, edit.flushed_lsn
         for number in edit.removed:
-            # A reader may have to reopen the file, so it is deleted only after its last reader has finished.
+            # Delete the file only after its last reader has finished, because a reader may have to reopen it.
             self._pinned_tables[number] = None
             finalize(tables[number].file, self._on_table_released, number).atexit = False
 
@@ -130,10 +130,11 @@ class Catalog:
         return [table.number for table in self.levels.tables() if isinstance(table, DamagedTable)]
 
     def remove_leftovers(self) -> None:
-        """Delete orphans, which are table files that the manifest does not list. No job may be writing tables.
+        """Delete orphans, which are table files that the manifest does not list.
 
-        The numbers of orphans are never reused. While any table is corrupt, only the orphans that this process wrote
-        are deleted, because an operator may be able to recover data from older orphans.
+        Call this only while no job is writing tables. The numbers of orphans are never reused. While any table is
+        corrupt, only the orphans that this process wrote are deleted, because an operator may be able to recover data
+        from older orphans.
 
         Raises:
             OSError: The disk is full or has failed. A later call can delete the remaining files.
@@ -196,13 +197,14 @@ class Catalog:
         try:
             manifest.truncate(size_bytes)
         except OSError as error:
-            # Truncation needs no free space, so this is fatal. It is unknown whether the manifest has the edit.
+            # Report a fatal error rather than a full disk. Truncation needs no free space, and it is now unknown
+            # whether the manifest contains the edit.
             raise OSError(EIO, f"the end of the manifest is unknown: {error}") from error
 
     def _roll(self) -> None:
         manifest = write_manifest(self._disk, self._number + 1, self._full_state())
-        # The new manifest is complete and may become the only one, so a retry must not overwrite it. Advance the number
-        # now.
+        # Advance the number now, so that a retry cannot overwrite the new manifest. That manifest is complete, and may
+        # be the only one left if the next call fails partway.
         self._number += 1
         try:
             make_current(self._disk, self._number)

@@ -1,4 +1,7 @@
-"""The compaction job, which merges overlapping tables. It runs in the worker and uses only files."""
+"""The compaction job, which merges overlapping tables.
+
+The job runs in the worker process, so it works only with files and cannot use the engine's memory.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ _READ_BYTES = 128 << 10
 _READ_BLOCKS = 64
 """The maximum number of blocks per read.
 
-``_READ_BYTES`` alone would not bound memory use. Far more blocks fit into it if they are highly compressed, and each
-input run keeps the blocks of one read in memory.
+``_READ_BYTES`` alone would not bound memory use, because it limits only the compressed size. Each input run keeps all
+blocks of its current read in memory, decompressed.
 """
 
 

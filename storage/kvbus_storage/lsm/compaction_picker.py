@@ -22,9 +22,10 @@ from kvbus_storage.table.table import Table
 
 _MAX_GUARDS_FACTOR = 4
 _ENTRIES_PER_TOMBSTONE = 16
-"""The number of entries that may be rewritten to move one tombstone down a level.
+"""The maximum number of entries that a compaction may rewrite for each tombstone that it moves down a level.
 
-This is roughly the write amplification of any write at that level. Up to about 1/16 of a level may be garbage.
+The value roughly matches the write amplification of an ordinary write at that level. As a result, up to about 1/16 of a
+level may be garbage.
 """
 _RUNS_AT_ONCE = 4
 """The maximum number of level 0 runs in one compaction, as a multiple of ``level0_runs``.
@@ -35,11 +36,13 @@ The limit exists because each run keeps a block in memory, and flushes wait for 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compaction:
-    """A picked compaction. ``runs`` lists the inputs, newest first, and ``to`` is the output level.
+    """A compaction that the picker has chosen.
 
-    ``drops_removals`` is true if no other table can contain an older version of any input key. ``moves`` is true for a
-    trivial move, in which the only input table changes level without being rewritten. ``removals`` is the number of
-    tombstones that leave the levels above ``to``.
+    ``runs`` lists the inputs, newest first, and ``to`` is the output level.
+
+    ``drops_removals`` is true if tombstones can be dropped, because no other table can contain an older version of any
+    input key. ``moves`` is true for a trivial move, in which the only input table changes level without being
+    rewritten. ``removals`` is the number of tombstones in the inputs from the levels above ``to``.
     """
 
     runs: list[list[Table]]
@@ -106,9 +109,10 @@ class CompactionPicker:
                 )
 
     def _with_many_removals(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
-        """Yield compactions that push tombstones down a level, if they are a large enough share of the input.
+        """Yield compactions that move tombstones down a level, where tombstones are a large enough share of the input.
 
-        This terminates, because a tombstone moves at most once per level and is dropped when no older data is below it.
+        These compactions cannot go on for ever. A tombstone moves at most once per level, and is dropped when no older
+        data is below it.
         """
         for level in range(LEVELS - 1):
             tables = [
@@ -179,7 +183,8 @@ class CompactionPicker:
             if not depth:
                 return
             chosen = [[table for table in run.tables if interval in _guard_intervals(guards, table)] for run in runs]
-            # A table that predates a guard can span several intervals, so include all tables that overlap it.
+            # Add all tables that overlap the chosen tables. This is needed because a table that was written before a
+            # guard was added can span several intervals.
             while (wider := _overlapping(runs, chosen)) != chosen:
                 chosen = wider
             inputs_by_run = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
@@ -221,9 +226,10 @@ class CompactionPicker:
 def choose_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
     """Return the guards at which new tables in levels 0 and 1 should be split.
 
-    No interval of level 1 holds much more than ``guard_bytes``. The number of guards is limited to four times the
-    number that a full level 1 needs. Beyond that limit, the guards with the least data in their two adjacent intervals
-    are removed first. A guard is left with little data around it when the workload moves to other keys.
+    Guards are added so that no interval of level 1 holds much more than ``guard_bytes``. The number of guards is
+    limited to four times the number that a full level 1 needs. If there are too many, the guards with the least data in
+    their two adjacent intervals are removed first. Such guards remain from key ranges that the workload no longer
+    writes to.
     """
     found = list(levels.guards)
     for run in levels.level(1):

@@ -1,8 +1,8 @@
 """The LSM-tree engine, which consists of a commit log, memtables and levels of SSTables.
 
-A read searches the active memtable, the frozen (immutable) memtables, the row cache and the tables, in that order. A
-full memtable is frozen together with its log segment, and a worker builds tables from the segment. If the memtable's
-keys were frequently overwritten, its records then move to the row cache.
+A read searches the active memtable, the frozen (immutable) memtables, the row cache and the tables, in that order. When
+a memtable is full, it is frozen and its log segment is closed. A worker process then builds tables from that segment.
+After this flush, the memtable's records move to the row cache if its keys were frequently overwritten.
 
 Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
@@ -43,9 +43,12 @@ _LEAST_CACHE_BYTES = 1 << 20
 _MAX_QUEUED_BYTES = 8 << 20
 """A commit blocks if this much data is queued behind a background fsync. This bounds memory while a disk stalls."""
 _BLOCKING_SECONDS = 3.0
-"""How long commits block after ``request_blocking_commits``. The requester retries at least once in this time."""
+"""How long commits block after ``request_blocking_commits``. The caller retries at least once during this time."""
 _MAX_SEGMENTS = 32
-"""A memtable is flushed when it spans more log segments than this. Every restart adds a segment, however small."""
+"""A memtable is flushed when it spans more log segments than this.
+
+The limit is needed because every restart adds a segment, even if little was written.
+"""
 _LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
 _FREED_FOR_EACH_BYTE = 4
@@ -190,10 +193,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return durable
 
     def use_syncer(self, syncer: Syncer | None) -> bool:
-        """Run later fsyncs through ``syncer``, and return whether that is possible.
+        """Run later fsyncs in the background through ``syncer``. Return False if that is not possible.
 
-        It is possible only with ``sync = "batch"``. With the other settings, a batch counts as durable as soon as it is
-        written, so a Raft vote would be sent before its fsync.
+        Background fsyncs require ``sync = "batch"``. With the other settings, a batch counts as durable as soon as it
+        is written, so a Raft vote would be sent before its fsync had finished.
         """
         syncs = self._log.syncs
         syncs.drain()
@@ -223,7 +226,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._log.syncs.finish_first()
 
     def take_rollback(self) -> Rollback | None:
-        """Return the first failed append since the previous call."""
+        """Return the rollback caused by the first failed append since the previous call, or None."""
         rollback, self._log.rollback = self._log.rollback, None
         return rollback
 
@@ -274,7 +277,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
         self.commit()
-        # The manifest will also record the deletion, and it must never be ahead of the log.
+        # Fsync the log first. The manifest will also record the deletion, and must never be ahead of the log.
         self._log.sync()
         self._maintenance.drop(RangeTombstone(lsn, start, end))
         self._row_cache.clear()
@@ -311,7 +314,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return self._maintenance.pace.rest_seconds
 
     def flush_due(self) -> bool:
-        """Commit, freeze the memtable if its segment is old, and return whether a flush was started."""
+        """Commit, freeze the memtable if its log segment is old, and return whether a flush was started."""
         if self._log.syncs.syncer is None:
             self.commit()
             if self._is_old:
@@ -333,7 +336,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self._freeze(self._log.rotate)
         else:
             self._is_freeze_due = True
-            # The node may be in the middle of a step, where its queued batches must not be rolled back.
+            # Do not commit queued batches here. The node may be in the middle of a step, and a failed commit would roll
+            # back batches that the step still relies on.
             if not self._log.queued_bytes:
                 self.begin_commit()
         self._maintenance.flush_next()
@@ -404,7 +408,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if self._log.has_records:
             self._segments = (*self._segments, rotate())
         elif self._segments and not self._log.segment_bytes:
-            # Recovered segments are already closed, but they cannot be deleted until a newer segment exists.
+            # Start a new segment. The recovered segments are already closed, but they cannot be deleted until a newer
+            # segment exists.
             rotate()
         if self._segments:
             self._memtables.freeze(self._segments, self._log.last_lsn, self._raft.applied())
@@ -461,7 +466,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self._memtables.free_bytes(2 * kept_bytes)
 
     def _resize_caches(self) -> None:
-        """Resize the block cache and the row cache to fit the memory left by filters, indexes and older memtables."""
+        """Resize the block cache and the row cache to fit into the memory budget.
+
+        The two caches get the memory that filters, indexes and older memtables do not use.
+        """
         options = self._options
         left = options.tables_bytes - self._tables_memory()
         self._cache.resize(max(left, _LEAST_CACHE_BYTES))

@@ -20,8 +20,8 @@ logger = logging.getLogger(__name__)
 class Installer:
     """Applies version edits, which are changes to the set of live tables, to the catalog.
 
-    ``failures`` counts the failed jobs and edits. ``is_busy`` is true while the worker runs a job. The manifest does
-    not list that job's output tables yet, but they must not be deleted as orphans.
+    ``failures`` counts the failed jobs and edits. ``is_busy`` is true while the worker runs a job. Unlisted table files
+    are not deleted during that time, because they may be the job's output, which the manifest does not list yet.
     """
 
     def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Throttle) -> None:
@@ -103,12 +103,13 @@ class Installer:
             if not is_lack_of_space(error):
                 self._log.stop(error)
                 raise error
-            # Writes continue as long as there is space for the log itself.
+            # The disk is full. Delay only background jobs, because writes can continue as long as the log has space.
             self._pace.delay_jobs()
         elif not isinstance(error, (WorkerDied, CorruptionError, FileExistsError, FileNotFoundError)):
             raise error
         if isinstance(error, FileExistsError):
-            # Skip the next table number, because the directory entry with that name may be impossible to delete.
+            # A file already has the next table's name. Skip that table number, because the file may be impossible to
+            # delete.
             self._catalog.allocate_number()
         logger.warning("%s failed and will be tried again: %s", activity, error)
         self.remove_leftovers()

@@ -57,7 +57,7 @@ class Run:
                 yield from table.scan(visible_from, visible_to)
 
     def scan_backwards(self, start: bytes, end: bytes) -> Iterator[Chunk]:
-        """Yield the same entries as :meth:`scan` in ascending chunks, the last chunk first."""
+        """Yield the same entries as :meth:`scan`, starting with the last chunk. The keys within a chunk ascend."""
         for table in reversed(self.tables[bisect_left(self.last_keys, start) : bisect_left(self.first_keys, end)]):
             for visible_from, visible_to in reversed(table.visible(start, end)):
                 yield from table.scan_backwards(visible_from, visible_to)

@@ -86,10 +86,12 @@ class Maintenance:
         self.pace = Throttle(options, clock)
         self.drops: list[RangeTombstone] = []
         self._installer = Installer(options, log, catalog, self.pace)
-        # The handler of a finished job that waits for the fsyncs in flight, and the callback that starts a commit.
+        # ``_deferred`` handles a finished job's result once no fsync is in flight. ``begin_commit`` starts a background
+        # commit, and is None if the engine does not fsync in the background.
         self._deferred: Callable[[], None] | None = None
         self.begin_commit: Callable[[], None] | None = None
-        # The work that an fsync in flight has postponed: updating the guards, removing hidden tables, starting a job.
+        # These flags mark work that was postponed because an fsync was in flight: updating the guards (the keys at
+        # which tables are split), removing tables whose keys are all deleted, and starting the next job.
         self._are_guards_due = self._is_removal_due = self._is_job_due = False
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = 0
@@ -109,7 +111,7 @@ class Maintenance:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
         share = self._memtables.frozen_bytes / self._options.waiting_bytes
         self.pace.update(len(self._memtables.frozen), self._depth_to_compact, share)
-        # Throttling alone cannot bound memory, because the worker may hang indefinitely.
+        # Reject writes at the limit. Throttling alone cannot bound memory, because the worker may hang indefinitely.
         self._log.stall(share >= 1)
 
     @property
@@ -120,7 +122,7 @@ class Maintenance:
         return sum(table.number in self._damaged for table in self._catalog.levels.tables())
 
     def proceed(self) -> None:
-        """Continue the work that waited for background fsyncs. No fsync may be in flight."""
+        """Continue the work that waited for background fsyncs. Call this only when no fsync is in flight."""
         if self._are_guards_due:
             self._are_guards_due, self._is_job_due = False, True
             self._installer.attempt(self._installer.update_guards)
@@ -141,8 +143,8 @@ class Maintenance:
             return False
         frozen = waiting[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
-            # A flush deletes the memtable's segment, so the next segment must exist first. The disk has no space for
-            # the next segment.
+            # The disk has no space for the next segment, so the flush must wait. A flush deletes the memtable's
+            # segment, which is allowed only if the next segment exists.
             return False
         task = FlushTask(disk=self._disk, segments=frozen.segments, output=self._output(frozen.lsn, level=0))
         self._submit(flush, task, partial(self._prepare_flush_install, frozen))
@@ -158,8 +160,9 @@ class Maintenance:
         picked = self._pick()
         if picked is None:
             return False
-        # The output already omits the deleted ranges. A range deletion applies only to tables with a lower LSN, so give
-        # the output an LSN that exempts it from the range deletions that are still in the log.
+        # The output will omit the deleted ranges, so the range deletions that are still in the log need not apply to
+        # it. A range deletion applies only to tables with a lower LSN, so give the output an LSN at least as high as
+        # theirs.
         lsns = [drop.lsn for drop in self.drops if drop.lsn <= self._log.synced_lsn]
         lsns += [table.meta.lsn for table in picked.tables]
         inputs = [[Input(number=table.number, hidden=table.hidden) for table in run] for run in picked.runs]
@@ -214,7 +217,9 @@ class Maintenance:
 
     @property
     def must_flush_first(self) -> bool:
-        """Whether tombstones in the active memtable would shadow keys in the files that await ingestion."""
+        """Whether the active memtable must be flushed before an ingestion, because its tombstones would hide
+        new keys.
+        """
         active = self._memtables.active
         return active.removals > 0 and any(
             active.has_tombstone_in(first, last) for first, last in self._ingests.ranges()
@@ -311,10 +316,11 @@ class Maintenance:
             self.begin_commit()
 
     def _prepare_flush_install(self, frozen: FrozenMemtable, outcome: Outcome) -> None:
-        """Install a flush, but first let a background commit make the log independent of the flushed segments.
+        """Install a flush's result once the log no longer needs the flushed segments.
 
-        That commit includes the Raft records that must be carried over, and all other queued batches. A queued batch
-        may be the reason why an old Raft record is not carried over.
+        Raft records that are still needed are first copied from those segments, and a background commit makes the
+        copies durable. That commit must include all other queued batches too, because an old Raft record is not copied
+        if a queued batch supersedes it.
         """
         is_installable = isinstance(outcome, (list, CorruptionError, FileNotFoundError))
         if self.begin_commit is not None and self._log.running and is_installable:
@@ -325,7 +331,8 @@ class Maintenance:
         self._on_flush_done(frozen, outcome)
 
     def _install_when_durable(self, frozen: FrozenMemtable, outcome: Outcome, lsn: int) -> None:
-        # If the copies were rolled back, the installation queues them again and commits them itself.
+        # Wait until the copied Raft records are durable. If the copies were rolled back instead, ``_install_flush``
+        # queues and commits them again.
         if self._log.synced_lsn < min(lsn, self._log.applied_lsn):
             self._deferred = partial(self._install_when_durable, frozen, outcome, lsn)
         else:
@@ -349,7 +356,8 @@ class Maintenance:
                 self._start_next_job()
 
     def _on_compaction_done(self, task: CompactionTask, target_level: int, number: int, outcome: Outcome) -> None:
-        # The task holds only table numbers. A reference to an input table would delay the deletion of the table's file.
+        # The task holds table numbers rather than tables, because a reference to an input table would delay the
+        # deletion of the table's file.
         known = {each.number: each.hidden for run in task.runs for each in run}
         self._installer.is_busy = False
         self.compaction_seconds += self._clock() - self._submitted_at
@@ -413,7 +421,7 @@ class Maintenance:
             self.start_next_non_flush()
 
     def _sweep_next(self) -> bool:
-        """Have the worker delete obsolete files. Deleting a large file would block the event loop for milliseconds."""
+        """Have the worker delete obsolete files, because deleting a large file here would block the event loop."""
         if not self._catalog.obsolete_files or not self._can_submit():
             return False
         task = self._sweeper.task(one_by_one=self.pace.is_gentle)

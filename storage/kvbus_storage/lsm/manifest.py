@@ -92,7 +92,8 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
     for number in reversed(numbers):
         try:
             edits = _read_edits(disk, number)
-            # A killed process may have left an edit that is only in the page cache, and recovery depends on it.
+            # Fsync the manifest before recovery acts on its edits. A killed process may have left the last edit only in
+            # the page cache.
             disk.sync(manifest_name(number))
         except CorruptionError as error:
             damage[manifest_name(number)] = error
@@ -110,7 +111,9 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
 
 
 def write_manifest(disk: Disk, number: int, everything: VersionEdit) -> Manifest:
-    """Create manifest ``number`` with the full state ``everything``, replacing the file of any failed attempt.
+    """Create manifest ``number`` with ``everything``, an edit that describes the full state.
+
+    If a failed attempt has left a file with that number, the file is replaced.
 
     Raises:
         OSError: The disk is full or has failed. The previous manifest remains current.
@@ -213,7 +216,8 @@ def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
 def _check_tail(data: bytes, number: int, offset: int) -> None:
     """Handle the invalid record at ``offset``.
 
-    Raise ``CorruptionError`` if a valid record follows it. Otherwise, log it as a torn write.
+    Raise ``CorruptionError`` if a valid record follows. Otherwise, treat the invalid record as a torn write and log a
+    warning.
     """
     name = manifest_name(number)
     for after in range(offset + 1, len(data) - RECORD_HEAD_BYTES):

@@ -107,10 +107,10 @@ class Memtables:
             self.flushed, self._is_flushed_hot = flushed.memtable, flushed.memtable.is_hot
 
     def drain_flushed(self, most: int) -> dict[bytes, bytes]:
-        """Remove up to ``most`` entries from the most recently flushed memtable, and return those worth caching.
+        """Remove up to ``most`` entries from the most recently flushed memtable, and return the entries worth caching.
 
-        The result omits records that a newer write has superseded. It is empty if the memtable's keys were rarely
-        overwritten.
+        The result omits records that a newer write has superseded. Nothing is worth caching if the memtable's keys were
+        rarely overwritten.
         """
         if self.flushed is None:
             return {}

@@ -1,4 +1,7 @@
-"""The sweep job, which deletes obsolete files or recycles one as the next log segment. It runs in the worker."""
+"""The sweep job, which deletes obsolete files in the worker process.
+
+The job can also recycle an obsolete log segment as the file for the next segment.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,9 @@ from kvbus_storage.log.format import segment_name, segment_number
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 
-# A spare is a recycled, zeroed file for the next log segment. It uses disk space, and flushes wait while it is zeroed,
-# so its size is limited. Beyond this size, the log preallocates the zeros itself.
+# The size limit of a spare, which is a recycled, zeroed file for the next log segment. The limit exists because a spare
+# uses disk space, and because flushes wait while it is zeroed. When a segment outgrows its spare, the log preallocates
+# further zeros itself.
 _MOST_SPARE_BYTES = 64 << 20
 
 
@@ -51,7 +55,7 @@ class Sweeper:
 
     def task(self, *, one_by_one: bool) -> SweepTask:
         """Return a task for all obsolete files. There must be at least one."""
-        # Segments are sorted last, because the last file can be recycled for the log.
+        # Sort log segments last, because only the last file in the list is recycled as the next segment.
         obsolete, self._catalog.obsolete_files = self._catalog.obsolete_files, []
         names = sorted(obsolete, key=lambda name: segment_number(name) or 0)
         return SweepTask(
@@ -92,7 +96,8 @@ def _make_spare(disk: Disk, name: str, segment: int, size_bytes: int) -> bool:
     try:
         disk.blank(name, segment_name(segment), size_bytes=size_bytes)
     except (FileExistsError, FileNotFoundError):
-        # The segment has been started in the meantime, or an interrupted attempt may already have renamed the file.
+        # Recycling is no longer possible, which is harmless. Either the segment has been started in the meantime, or an
+        # interrupted attempt has already renamed the file.
         pass
     except OSError as error:
         if error.errno == EIO:

@@ -84,12 +84,12 @@ class _Replay:
     def __init__(self, raft: RecoveredRaft, memtable_bytes: int) -> None:
         self.memtables = Memtables()
         self.raft = raft
-        # The future active memtable. A plain dict avoids the cost of size accounting and undo records.
+        # The contents of the future active memtable. A plain dict avoids the cost of size accounting and undo records.
         self._records: dict[bytes, bytes] = {}
         self._memtable_bytes = memtable_bytes
         self._segment = 0
         self._lsn = Lsn(0)
-        # The number of the first log segment of each memtable. The oldest memtable has no entry.
+        # The number of each memtable's first log segment, except for the oldest memtable.
         self._cuts: list[int] = []
         self.drops: list[RangeTombstone] = []
 

@@ -10,7 +10,10 @@ from kvbus_storage.table.writer import TableMeta
 
 @dataclass(frozen=True, slots=True)
 class RangeTombstone:
-    """The deletion of a key range by the log record ``lsn``. It hides those keys in older tables."""
+    """The deletion of the keys with ``start <= key < end``.
+
+    ``lsn`` is the deletion's log sequence number. The deletion hides those keys in all tables with a lower number.
+    """
 
     lsn: int
     start: bytes

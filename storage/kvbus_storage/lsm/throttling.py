@@ -10,7 +10,10 @@ from collections.abc import Callable
 from kvbus_storage.options import EngineOptions
 
 _WAITING, _DEEP = 3, 4
-"""Writers are slowed if over ``_WAITING`` memtables are frozen or level 0 is deeper than ``_DEEP * level0_runs``."""
+"""The thresholds for slowing writers down.
+
+Writers pause if more than ``_WAITING`` memtables are frozen, or if level 0 is deeper than ``_DEEP * level0_runs``.
+"""
 _REST_SECONDS, _LONGEST_REST_SECONDS = 0.0033, 0.1
 _DOUBLINGS = 6
 _MOSTLY_FULL, _LAST_REST_SECONDS = 0.7, 0.5
@@ -19,7 +22,7 @@ _RETRY_SECONDS = 1.0
 _PUT_OFF_SECONDS = 30.0
 """The delay before the next compaction after a compaction found the disk full.
 
-It is long because every attempt fills the disk again, which affects all other writers to that disk.
+The delay is long because every attempt fills the disk again, which affects all other writers to that disk.
 """
 _URGENT = 3
 """The level 0 depth, as a multiple of ``level0_runs``, at which compactions ignore their rate limit."""
@@ -77,7 +80,8 @@ class Throttle:
     def may_compact(self, depth: int) -> bool:
         """Return whether a compaction may start.
 
-        The full-disk delay must have elapsed. The rate limit must also allow it, unless level 0 is too deep.
+        If a compaction found the disk full, the resulting delay must have elapsed. The rate limit must also allow a new
+        compaction, but is ignored if level 0 is too deep.
         """
         now = self._clock()
         is_time = now >= self._rests_until or depth >= _URGENT * self._options.level0_runs

@@ -48,8 +48,10 @@ Changes = Mapping[bytes, bytes | None]
 class Database:
     """The RocksDB database in ``folder``, which is created if it does not exist.
 
-    Errors are raised only by calls to this object, and the writes of a failed call are not kept. If ``cuts_log`` is
-    true, recovery truncates the write-ahead log at the first corrupt record.
+    An error in RocksDB's background threads surfaces only when a later call to this object fails. A call that fails
+    writes nothing.
+
+    If ``cuts_log`` is true, recovery truncates the write-ahead log at the first corrupt record.
 
     Raises:
         CorruptionError: The database is corrupt.
@@ -146,7 +148,8 @@ class Database:
         """Start a background flush of the memtables."""
         with translating_writes(self.folder):
             self._data.flush(wait=False)
-            # RocksDB can delete a log file only after both column families have been flushed.
+            # Flush the metadata too, because RocksDB deletes a log file only after both column families have been
+            # flushed.
             self._node.flush(wait=False)
 
     @property
@@ -181,7 +184,7 @@ class Database:
         if self._compaction is not None:
             self._compaction.join()
         with suppress(Exception):
-            # close() raises because its flush was cancelled, but it still completes its other work.
+            # Ignore the error that close() raises because its flush was cancelled. The database is closed all the same.
             self._data.close()
         del self._node, self._node_handle
 
@@ -190,7 +193,8 @@ class Database:
             with translating(self.folder):
                 self._data.compact_range(None, None)
         except (OSError, KvbusError) as error:
-            # Closing the database cancels the compaction. Any other error will also affect the next read or write.
+            # Logging the error is enough. Either closing the database has cancelled the compaction, or the next read or
+            # write will report the same problem.
             logger.warning("compaction ended early: %s", error)
 
 
@@ -243,7 +247,7 @@ class DatabaseView:
             place.next()
             start = key + b"\x00"
             yield key, record
-        # The binding's item iterator treats a corrupt block as the end of the data. Only status() reports it.
+        # Check the status, because the binding's iterator stops at a corrupt block as if the data ended there.
         with translating(self._folder):
             place.status()
 
@@ -262,13 +266,14 @@ def _options(options: EngineOptions) -> Options:
     chosen.set_write_buffer_size(options.memtable_bytes)
     chosen.set_max_write_buffer_number(_WRITE_BUFFERS)
     chosen.set_db_write_buffer_size(_WRITE_BUFFERS * options.memtable_bytes)
-    # A log file is kept until both column families have flushed it, and the metadata memtable fills slowly.
+    # Limit the log's size. RocksDB keeps a log file until both column families have been flushed, and the metadata
+    # memtable would take a long time to fill up.
     chosen.set_max_total_wal_size(_WRITE_BUFFERS * options.memtable_bytes)
     chosen.set_target_file_size_base(options.table_bytes)
     chosen.set_max_bytes_for_level_base(options.level1_bytes)
     chosen.set_max_bytes_for_level_multiplier(float(options.level_ratio))
     chosen.set_level_zero_file_num_compaction_trigger(options.level0_runs)
-    # Tombstones only shadow older records, so tables with many of them are compacted early.
+    # Compact tables with many tombstones early, because deleted records use disk space until they are compacted.
     chosen.add_compact_on_deletion_collector_factory(0, 0, _DELETION_RATIO)
     chosen.set_ratelimiter(options.compaction_bytes_s, _RATE_PERIOD_US, _RATE_FAIRNESS)
     chosen.set_wal_recovery_mode(

@@ -45,7 +45,10 @@ def translating(folder: str) -> Generator[None]:
 
 @contextmanager
 def translating_writes(folder: str) -> Generator[None]:
-    """Act like :func:`translating`, but raise corruption as an I/O error, because RocksDB then stops all writes."""
+    """Convert exceptions like :func:`translating`, but raise ``OSError`` for corruption.
+
+    Corruption is fatal during a write, because RocksDB rejects all further writes.
+    """
     try:
         with translating(folder):
             yield

@@ -76,7 +76,7 @@ class RocksJournal(EngineState):
         return self.applied_lsn
 
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
-        """Queue the change that a Raft log record describes. ``undo`` reverts it in memory."""
+        """Queue the change that a Raft log record describes. ``undo`` reverts that change in memory."""
         self.raft.touch(kind, payload)
         self._undos.append(undo)
         self._votes |= kind in RAFT_KINDS

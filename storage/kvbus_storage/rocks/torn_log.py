@@ -1,7 +1,7 @@
 """Detection of a torn final record in RocksDB's write-ahead log, as opposed to earlier corruption.
 
 RocksDB discards the final record only if it is truncated. However, a power failure can also persist the last sectors of
-a record without its first sectors.
+a record without its first sectors. RocksDB reports that case as corruption, so this module recognises it.
 
 The log is a sequence of 32 KiB blocks that contain whole records or fragments. A record or fragment has a masked
 CRC-32C, a length, a type and the payload.
@@ -25,7 +25,7 @@ _MASK_DELTA = 0xA282EAD8
 
 
 def ends_torn(folder: Path) -> bool:
-    """Return whether only the final record of the logs in ``folder`` is corrupt, with no record after it."""
+    """Return True if the logs in ``folder`` have a corrupt record, and no other record follows that record."""
     logs = sorted(folder.glob("*.log"), key=lambda path: int(path.stem))
     is_damaged = False
     for log in logs:

@@ -57,9 +57,9 @@ class BlockLayout(NamedTuple):
 
 
 class DataBlock:
-    """A searchable block over the valid encoded bytes ``data``. ``uses`` is the hit counter for the block cache.
+    """A searchable block. ``data`` must be a valid encoded block. ``uses`` counts hits for the block cache.
 
-    A block consists of few objects, because searching a cold block incurs a CPU cache miss for each object.
+    A block consists of few Python objects, because each object that a search touches can cause a CPU cache miss.
 
     Raises:
         struct.error: ``data`` is shorter than a block header.
@@ -89,7 +89,7 @@ class DataBlock:
             at = data.find(suffix, keys_at, records_at) - keys_at
             if at < 0:
                 return None
-            # The first match is usually aligned with a key. A match that straddles two keys needs a binary search.
+            # The first match usually starts at a key boundary. If it straddles two keys, fall back to a binary search.
             index, rest = divmod(at, key_bytes) if key_bytes else (0, 0)
             if rest:
                 index = _search(data, keys_at, range(key_bytes, key_bytes * count + 1, key_bytes), suffix)
@@ -138,7 +138,7 @@ def _layout(head: bytes) -> BlockLayout:
 
 
 def _find_uneven(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> int:
-    """Return the index of the key with ``suffix``, or -1. ``ends`` has each key's end, relative to ``keys_at``."""
+    """Return the index of the key with ``suffix``, or -1. ``ends`` lists the keys' end offsets from ``keys_at``."""
     at = data.find(suffix, keys_at, keys_at + ends[-1]) - keys_at
     if at < 0:
         return -1

@@ -1,8 +1,8 @@
 """The block cache, which has a byte budget and uses the scan-resistant S3-FIFO eviction policy.
 
-New blocks enter a small queue. At the end of that queue, a block is promoted to the main queue if it has had a hit, and
-is evicted otherwise. The main queue reinserts blocks that have had hits. A block that is read again soon after its
-eviction from the small queue enters the main queue directly.
+New blocks enter a small queue. When a block reaches the end of that queue, it moves to the main queue if it has had a
+cache hit, and is evicted otherwise. When a block reaches the end of the main queue, it is reinserted there if it has
+had a hit. A block that is read again soon after its eviction from the small queue enters the main queue directly.
 
 Source: Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023), S3-FIFO.
 """
@@ -28,10 +28,12 @@ class Blocks(list[DataBlock | None]):
 
 
 Queued: TypeAlias = "tuple[DataBlock, ref[Blocks], int, int]"
-"""A cache entry.
+"""A cache entry, which is a tuple of four values.
 
-It holds the block, a weak reference to the block list of the block's table, the block's index in that list, and a
-number that identifies the block among all tables.
+- The block.
+- A weak reference to its table's list of cached blocks.
+- The block's index in that list.
+- A number that identifies the block among the blocks of all tables.
 """
 
 
@@ -40,7 +42,8 @@ class BlockCache:
 
     def __init__(self, budget_bytes: int) -> None:
         self._budget_bytes = budget_bytes
-        # Readers increment a block's ``uses`` on each hit. Promotion resets it, and reinsertion reduces it.
+        # Readers increment a block's ``uses`` on each hit. The count is reset when the block moves to the main queue,
+        # and reduced when the block is reinserted there.
         self._small: deque[Queued] = deque()
         self._main: deque[Queued] = deque()
         self._small_bytes = self._main_bytes = 0

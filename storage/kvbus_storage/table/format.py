@@ -25,7 +25,7 @@ _FOOTER = Struct("<IQQQQQQQ")
 _CRC_BYTES = 4
 _TRAILER_BYTES = 1 + _CRC_BYTES
 _RESIDUE = 0x48674BC7
-"""The CRC32C of any byte string followed by its own CRC32C."""
+"""The CRC32C of any byte string that ends with its own CRC32C is always this constant."""
 
 FOOTER_BYTES = _FRONT.size + _FOOTER.size
 
@@ -82,7 +82,7 @@ def decode_stored(data: bytes) -> bytes:
 
 
 def stored_as(data: bytes) -> int:
-    """Return a stored block's compression byte without validation. It is a :class:`StoredAs` if the block is intact."""
+    """Return a stored block's compression byte, which is a :class:`StoredAs` value unless the block is corrupt."""
     return data[-_TRAILER_BYTES]
 
 

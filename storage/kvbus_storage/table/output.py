@@ -19,16 +19,18 @@ from kvbus_storage.table.format import table_name
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, TableMeta, TableWriter
 
 _MOST_REMOVALS = 16_384
-"""The approximate limit on tombstones per table. The cost of compacting a table grows with their number."""
+"""The approximate limit on tombstones per table. A table with more tombstones costs more to compact."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputPlan:
     """The settings for writing a sequence of tables, which are numbered consecutively from ``first_number``.
 
-    A table ends before each key in the sorted ``guards``. It also ends when it has ``table_bytes`` of keys and records,
-    or many tombstones. ``lsn`` is the log sequence number of the newest batch that the tables may contain. Each fsync
-    covers about ``sync_bytes``. ``give_way`` is called between blocks, to let other processes use the CPU.
+    A new table is started at each key in the sorted ``guards``. A new table is also started when the current one has
+    ``table_bytes`` of keys and records, or many tombstones.
+
+    ``lsn`` is the log sequence number of the newest batch that the tables may contain. The file is fsynced after about
+    every ``sync_bytes``. ``give_way`` is called between blocks, to let other processes use the CPU.
     """
 
     first_number: int

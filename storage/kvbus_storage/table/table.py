@@ -169,7 +169,9 @@ class Table:
                 return
 
     def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield the entries with ``start <= key < end`` in ascending chunks, the last chunk first.
+        """Yield the entries with ``start <= key < end``, starting with the last chunk.
+
+        The keys within a chunk ascend.
 
         Raises:
             CorruptionError: A block is corrupt.
@@ -212,7 +214,8 @@ class DamagedTable(Table):
     def __init__(self, file: ReadFile, meta: TableMeta, cache: BlockCache, damage: CorruptionError) -> None:
         super().__init__(file, meta, Filter.of_hashes([]), encode_index(b"", b"", [], []), 0, cache)
         self.bloom = _MatchAllFilter()
-        # A raised exception keeps its stack frames and their variables alive, so each read raises a copy.
+        # Each read raises a copy of the error, because a raised exception keeps its stack frames and their variables
+        # alive.
         self._damage = copy(damage)
 
     def find(self, key: bytes) -> bytes | None:

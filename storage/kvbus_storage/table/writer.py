@@ -28,9 +28,9 @@ from kvbus_storage.table.format import (
 from kvbus_storage.tombstone import REMOVED
 
 SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
-"""The number of bytes per write and fsync.
+"""The two choices for how many bytes of a table are written between fsyncs.
 
-The number is limited because an fsync of another file has to wait for the bytes that are in flight.
+Both are small, because an fsync of another file, such as the commit log, has to wait for the bytes that are in flight.
 """
 
 
@@ -134,7 +134,7 @@ class TableWriter:
         )
 
     def abandon(self) -> None:
-        """Close the unfinished file, leaving it as an orphan."""
+        """Close the unfinished file without deleting it. The manifest does not list the file."""
         self._file.close()
 
     def _cut_blocks(self, *, keep_rest: bool) -> None:
